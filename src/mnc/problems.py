@@ -138,7 +138,7 @@ class Kind(Enum):
     )
     COLLECTION_FAILING = _Definition(
         "critical",
-        "a collection fails with an error that has no code of its own",
+        "a collection fails with an error that no other problem code covers",
         "mnc retries; the log has the details",
         _RESTARTS,
         Readiness.UNREADY,
@@ -222,7 +222,7 @@ class Kind(Enum):
     )
     CHANGES_SKIPPED = _Definition(
         "critical",
-        "changes were skipped, because they had left the oplog or with `mnc forget`",
+        "changes were skipped, because they had left the oplog or because `mnc forget` was run",
         _REPAIR,
         _LOSSES,
     )
@@ -257,8 +257,9 @@ class Kind(Enum):
         "critical",
         "events were removed before a durable consumer acknowledged them",
         "start or fix the consumer's service, and then run `mnc rewind` for its collections, with "
-        "the start of the loss as --to; or `mnc snapshot`, which repeats no deletes; or "
-        "`mnc dismiss` to accept the loss; `mnc workers remove` deletes an abandoned consumer",
+        "the start of the loss as --to; alternatively, run `mnc snapshot`, which doesn't "
+        "republish deletes, or `mnc dismiss` to accept the loss; `mnc workers remove` deletes an "
+        "abandoned consumer",
         _CONSUMERS,
     )
     DEAD_LETTERS = _Definition(
@@ -352,7 +353,8 @@ class Kind(Enum):
 
     SETTINGS_DIFFER = _Definition(
         "warning",
-        "the instances' settings differ, so a collection's messages depend on its owner",
+        "the instances' settings differ, so a collection's messages depend on which instance "
+        "publishes it",
         "finish the rolling restart, or compare `mnc config` on the instances and correct the "
         "wrong ones",
         "problems.md#instances-with-different-settings",
@@ -392,7 +394,7 @@ class Kind(Enum):
     )
     CHECKPOINTS_SHARED = _Definition(
         "critical",
-        "two connectors interfere through their checkpoint collection",
+        "two connectors interfere with each other, because they share a checkpoint collection",
         "set MONGO_RESUME_TOKENS_COLLECTION to another name for one of them",
         "settings.md#connectors-that-share-a-checkpoint-collection",
         Readiness.UNREADY,

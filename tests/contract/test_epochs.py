@@ -100,7 +100,7 @@ async def test_an_owner_with_an_older_epoch_cannot_reacquire_a_collection(collec
     await collection.owner(1)
     new = await collection.owner(2)
     for _ in range(3):
-        with pytest.raises(NotOwnerError, match="epoch 2 has another owner"):
+        with pytest.raises(NotOwnerError, match="taken over the collection in epoch 2"):
             await collection.owner(1)
     await new.publish([collection.event(1)])
     assert await collection.stored() == 1

@@ -270,7 +270,7 @@ async def test_a_former_owner_cannot_rebuild_the_bucket_with_outdated_settings(
     await it.mark(current := BucketGeneration("other settings", 1, "second"))
     successor = KvBucket(it.session, _WANTED)
     await successor.ensure(current, has_markers=True)
-    with pytest.raises(NatsUnavailableError, match="later owner"):
+    with pytest.raises(NatsUnavailableError, match="may have taken over"):
         await it.bucket.ensure(_FORM, has_markers=True)
     assert (await _ask(server, "STREAM.INFO.KV_users"))["config"]["metadata"][
         "mnc.form"

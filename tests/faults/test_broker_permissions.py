@@ -46,7 +46,7 @@ class Change(NamedTuple):
 NOTHING = Change(())
 
 
-PERMIT = "permit it to the user that mnc logs in as"
+PERMIT = "grant this permission to the user that mnc logs in as"
 
 
 def unpublishable(subjects):

@@ -152,7 +152,9 @@ def write_rolled_back(scene):
 def majority_behind(scene):
     """Stop replication, which stalls change streams without an error."""
     with scene.cluster.replication_stopped():
-        scene.connector.wait_not_ready("no majority of its replica set has them", timeout_s=READY_S)
+        scene.connector.wait_not_ready(
+            "no majority of its replica set has replicated them", timeout_s=READY_S
+        )
         checked = scene.deployment.run("check", "--timeout", "30").stdout
         assert "the majority commit point is" in checked, checked
         assert "in the future" not in checked

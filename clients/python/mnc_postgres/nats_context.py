@@ -57,7 +57,7 @@ def with_context(environment: Mapping[str, str]) -> Mapping[str, str]:
 def _read_fields(environment: Mapping[str, str]) -> dict[str, str]:
     name = environment["NATS_CONTEXT"]
     if ".." in name or {"/", "\\"} & set(name):
-        raise LoginError("NATS_CONTEXT: it must be a name that `nats context ls` lists")
+        raise LoginError("NATS_CONTEXT: the value must be a name that `nats context ls` lists")
     root = environment.get("XDG_CONFIG_HOME") or _expanded("~/.config")
     path = Path(root, "nats", "context", f"{name}.json")
     try:

@@ -159,15 +159,18 @@ def parse(arguments: Sequence[str] | None, environment: Mapping[str, str]) -> Op
     selection = Selection(entries) if is_one_name else Selection.of(entries)
     options = Options(selection=selection, environment=environment, **values)
     if not options.stream or set(options.stream) & set(".*> \t\r\n"):
-        parser.error(f"{options.stream!r} is not the name of a stream")
+        parser.error(
+            f"{options.stream!r} is not the name of a stream: a name must not be empty, or "
+            "contain white space or any of . * >"
+        )
     if not all(entries) or not (selection.names or selection.globs):
         parser.error("name a collection or a glob; empty names are not supported")
     if options.table is not None and (len(entries) > 1 or selection.globs):
         parser.error("--table takes a single collection; run one command for each")
     if options.table is not None and (not options.table or "%" in options.table):
-        parser.error("--table takes a name without %")
+        parser.error("--table takes a name that is not empty and doesn't contain %")
     if options.schema == "":
-        parser.error("--schema takes a name")
+        parser.error("--schema takes a name that is not empty")
     if options.http_port is not None and not 0 < options.http_port < 2**16:
         parser.error(f"--http-port takes a number from 1 to 65535, not {options.http_port}")
     if options.every_row and not options.verify:

@@ -31,7 +31,11 @@ class OtherOwnerError(NameTakenError):
 
     def __init__(self, layout: Layout, owner: str, collection: str) -> None:
         names = layout.names
-        whose = f"the collection {owner}" if owner else "another collection, by its position"
+        whose = (
+            f"the collection {owner}"
+            if owner
+            else "another collection (according to its stored position)"
+        )
         self.fact = f"the table {names.table} belongs to {whose}, not to {collection}"
         super().__init__(
             f"{self.fact}. To replace its rows, stop its sink and run "

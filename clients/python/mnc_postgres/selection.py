@@ -92,7 +92,10 @@ class Discovery:
             if to_name(name := unquote(token)) == token:
                 names.append(name)
             elif token.startswith("h:"):
-                self._warn("a collection's name is too long for globs; list it by its name")
+                self._warn(
+                    "a collection's name is too long for globs; list it by its name on the "
+                    "command line"
+                )
         found = await self.among(names)
         if not found:
             self._warn(

@@ -196,7 +196,7 @@ def _choose_stored(
         _log.info("%s: the SQL locks and rewrites the table to store %s", table, fields)
     elif added and adds is None:
         _log.info(
-            "%s: reports on %s would be faster with --stored-columns, which adds generated "
+            "%s: queries on %s would be faster with --stored-columns, which adds generated "
             "columns to the table",
             table,
             fields,
@@ -285,7 +285,9 @@ def _create_index(layout: Layout, column: _Column) -> str:
     """Return the statement that indexes `_id`, if its user may. A B-tree would reject long ids."""
     expression, rows = _conversion(layout, column), layout.names.quoted["rows"]
     name = shortened(f"mnc_id_{sha256(expression.encode()).hexdigest()[:6]}_{layout.names.table}")
-    warning = _literal(f"_id has no index unless the owner of {rows} runs this statement")
+    warning = _literal(
+        f"the view's column _id has no index unless the owner of {rows} runs this statement"
+    )
     block = (
         f"begin\n    create index if not exists {_quoted(name)}\n"
         f"    on {rows} using hash (({expression}));\n    analyze {rows};\n"

@@ -126,7 +126,7 @@ class Account:
         Cancellation: nothing is reserved.
         """
         if self.is_closed:
-            raise trio.ClosedResourceError("the account is closed")
+            raise trio.ClosedResourceError("the byte budget's account is closed")
         waiting = self.budget.waiting
         request = waiting[self] = _Request(size_bytes)
         self.budget.admit()
@@ -149,7 +149,7 @@ class Account:
         if self.is_closed:
             return
         if size_bytes > self.held_bytes:
-            raise ValueError("an account gives back at most what it holds")
+            raise ValueError("an account can return to the byte budget at most what it holds")
         self.held_bytes -= size_bytes
         self.budget.used_bytes -= size_bytes
         if self.budget.waiting:

@@ -46,8 +46,9 @@ async def check_instances(session: NatsSession, *, cluster: str, stamp: Stamp) -
             await all_heard.wait()
     if session.denials.include(f"{subjects}.hello", within_s=2 * _LISTEN_S):
         return _instances.problem(
-            f"NATS denies this user {subjects}.>, which instances use to communicate",
-            "allow the user to publish and subscribe to it",
+            f"NATS denies this user access to the subjects {subjects}.>, which mnc's instances "
+            "use to communicate",
+            "allow the user to publish and subscribe to these subjects",
         )
     return instance_finding(len(senders), size=stamp.size, has_group=bool(groups))
 
@@ -66,7 +67,7 @@ def instance_finding(heard: int, *, size: int, has_group: bool) -> Finding:
         return _instances.ok(there)
     return _instances.warning(
         there,
-        f"start more: capture begins when {wanted} instances run; for a single instance, "
-        "set RAFT_CLUSTER_SIZE=1",
+        f"start more instances: capture begins when {wanted} instances run; for a single "
+        "instance, set RAFT_CLUSTER_SIZE=1",
         Kind.NO_QUORUM,
     )

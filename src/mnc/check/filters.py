@@ -24,7 +24,9 @@ from mnc.mongo.read.filter_probes import (
 )
 from mnc.problems import Kind
 
-_IF_NO_MATCH = "unless matches are rare, check its paths, values and types with `mnc preview`"
+_IF_NO_MATCH = (
+    "unless matches are rare, check the filter's field paths, values and types with `mnc preview`"
+)
 
 
 async def check_filters(
@@ -96,7 +98,8 @@ async def _find_rejections(
                 break
     return [
         Reason(
-            f"MONGO_PIPELINE passes no sampled document of {format_names(names)} {occasion}",
+            f"MONGO_PIPELINE filters out every sampled document of {format_names(names)} "
+            f"{occasion}",
             _IF_NO_MATCH,
         )
         for occasion, names in rejected.items()

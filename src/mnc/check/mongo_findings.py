@@ -165,7 +165,7 @@ def change_streams(
     `errors` has the failures by database; ALL_DATABASES stands for the whole deployment.
     """
     check = Check("MongoDB", "change stream")
-    needs = f"each change stream scans the oplog, and the settings need {streams.total}"
+    needs = f"each change stream scans the oplog, and the settings need {streams.total} of them"
     if streams.at_most > streams.total:
         needs += f", and up to {streams.at_most} while collections are slow or catching up"
     databases_of: dict[tuple[str, str, bool], list[str]] = {}
@@ -181,7 +181,9 @@ def change_streams(
             yield check.problem(f"{where}: {message}", remedy, kind_of(errors[names[0]]))
     if not databases_of:
         if ".mongodb.net" in address:
-            needs += "; Atlas allows 5 on an M0, 10 on a Flex cluster, 100 on M10 and M20"
+            needs += (
+                "; Atlas allows 5 change streams on an M0, 10 on a Flex cluster, 100 on M10 and M20"
+            )
         yield check.ok(f"can be opened on {format_databases(databases)}; {needs}")
 
 
@@ -211,7 +213,8 @@ def checkpoints(
         )
     if has_globs and "remove" not in granted and auth_info["authenticatedUsers"]:
         return check.warning(
-            f"the user in MONGO_URI lacks remove on {name}, so dropped collections aren't released",
+            f"the user in MONGO_URI lacks remove on {name}, so mnc can't delete the checkpoints "
+            "of dropped collections",
             f"grant that privilege, or the role readWrite on {database}",
         )
     return check.ok(f"{name} can be read and written")
@@ -296,8 +299,8 @@ def collections(
         )
     if not watched:
         return check.ok(
-            f"MONGO_WATCH_COLLECTIONS matches none in {format_databases(databases)} yet; new "
-            "ones are watched from their first document on"
+            f"MONGO_WATCH_COLLECTIONS matches no collection in {format_databases(databases)} yet; "
+            "new collections are watched from their first document on"
         )
     missing = [name for name in watched if name not in kinds]
     if missing:

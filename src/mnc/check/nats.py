@@ -600,7 +600,8 @@ class _StreamChecks:
         lacking = stream_config.lacking(config, self._subjects.stored)
         command = stream_config.update_command(config, self._subjects.stored)
         return NatsRefusedError(
-            f"this user may not add to stream {self._stream}: {', '.join(lacking)}",
+            f"this user may not update stream {self._stream} to add what mnc needs: "
+            f"{', '.join(lacking)}",
             remedy=f"permit this user to publish to {update}, or run: {command}",
         )
 

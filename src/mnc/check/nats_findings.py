@@ -133,7 +133,8 @@ def subjects(
     if overlapping:
         return check.problem(
             f"{shown} overlap with those of stream {', '.join(sorted(overlapping))}",
-            "remove them from that stream, or set NATS_STREAM_NAME to another name",
+            "remove the overlapping subjects from that stream, or set NATS_STREAM_NAME to another "
+            "name",
         )
     return check.ok(f"{shown}; consumers find events at {moved_to}" if moved_to else shown)
 
@@ -146,8 +147,8 @@ def copies(name: str, copies: Mapping[str, bool]) -> Iterator[Finding]:
         since = format_version(SAFE_COPIES)
         yield check.warning(
             f"{', '.join(collecting)} also copies position markers: they pile up there, and "
-            f"before nats-server {since} the first one stops the copying",
-            f"create it with the filter subject {name}.>",
+            f"before nats-server {since} the first marker stops the mirroring or sourcing",
+            f"recreate the mirror or source with the filter subject {name}.>",
         )
     elif copies:
         yield check.ok(", ".join(copies))
@@ -214,8 +215,9 @@ def limits(config: StreamConfig, *, consumers: int = 0) -> Finding:
     of_subject, retention = config.max_msgs_per_subject, config.retention
     if config.discard_new_per_subject:
         return check.problem(
-            "the stream rejects further events for a document and operation once it has "
-            f"{of_subject} (discard_new_per_subject), and the collection then stops",
+            "the stream rejects further events on a subject (by default, one per document and "
+            f"operation) once that subject has {of_subject} (discard_new_per_subject), and "
+            "publishing then stops for the collection",
             f"run: {keep_all_events(name)}",
         )
     if retention == "interest" and not consumers:
@@ -226,7 +228,7 @@ def limits(config: StreamConfig, *, consumers: int = 0) -> Finding:
     if of_subject:
         return check.warning(
             f"the stream only keeps the last {of_subject} events for each document and operation",
-            f"if consumers need all of them, run: {keep_all_events(name)}",
+            f"if consumers need all events, run: {keep_all_events(name)}",
         )
     messages, size = config.max_msgs, full_limit_bytes(config)
     sizes = [f"{messages} messages"] if messages else []
@@ -303,7 +305,8 @@ def max_payload(limit: int, oversize: OversizePolicy) -> Finding:
 def _small_limit(check: Check, limit: int, oversize: OversizePolicy, *, fix: str) -> Finding:
     """Report what happens to an event that exceeds `limit`. `fix` says how to raise the limit."""
     larger = (
-        f"{format_bytes(limit)}: a larger event (the maximum is {format_bytes(_EVENT_MAX_BYTES)})"
+        f"{format_bytes(limit)}: a larger event (MongoDB's events can reach "
+        f"{format_bytes(_EVENT_MAX_BYTES)})"
     )
     otherwise = f"if you have such documents, set NATS_OVERSIZE=objectstore, or {fix}"
     match oversize:
@@ -426,9 +429,10 @@ def server_storage(
     if growing := [it for it in planned if it.max_bytes and not it.shares and grows(it)]:
         size = format_bytes(sum(it.max_bytes or 0 for it in growing))
         yield Check("NATS", "server storage").unknown(
-            f"can't tell whether {size} for {format_names([it.name for it in growing])} fit the "
-            "server, because NATS doesn't report its storage to clients; max_file_store must cover "
-            "the size limits of all streams on a server"
+            f"can't tell whether the server has room to reserve {size} for "
+            f"{format_names([it.name for it in growing])}, because NATS doesn't report its "
+            "storage to clients; max_file_store must cover the size limits of all streams on a "
+            "server"
         )
 
 

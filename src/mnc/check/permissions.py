@@ -32,7 +32,7 @@ def permission_findings(
     if granted is None:
         yield _verdict.unknown(
             "the server doesn't report this user's permissions",
-            f"to check them, permit this user to publish to {USER_INFO}",
+            f"to check the permissions, permit this user to publish to {USER_INFO}",
         )
         return
     denied = _denied(use, granted, sent)
@@ -59,7 +59,10 @@ def _denied(
 
 def _finding(check: Check, denied: Permission) -> Finding:
     cause = f"this user may not {denied.action} to {format_names(denied.subjects)}"
-    remedy = f"add them to this user's {denied.action} permissions in nats-server's configuration"
+    remedy = (
+        f"add these subjects to this user's {denied.action} permissions in nats-server's "
+        "configuration"
+    )
     if denied.need is Need.ESSENTIAL:
         return check.problem(cause, remedy, Kind.NATS_REJECTS)
     found = f"{denied.without}, because {cause}"

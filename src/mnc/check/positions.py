@@ -112,7 +112,7 @@ def position_findings(
             else "",
         )
     if new := [it for it in watched if it not in found]:
-        yield _positions.ok(f"{names(new)}: none yet; mnc serve stores one at its start")
+        yield _positions.ok(f"{names(new)}: no position yet; mnc serve stores one when it starts")
 
 
 def _unusable(
@@ -135,7 +135,8 @@ def _unusable(
             case "ahead":
                 yield _positions.problem(
                     f"{positions} are in the future, according to this MongoDB's cluster time",
-                    f"{_CHECK_URI}; after a restore of MongoDB, run `mnc forget` for them",
+                    f"{_CHECK_URI}; after a restore of MongoDB, run `mnc forget` for these "
+                    "collections",
                     Kind.POSITION_LOST,
                 )
             case "stop":
@@ -146,7 +147,10 @@ def _unusable(
                     Kind.POSITION_LOST,
                 )
             case "forget":
-                found = f"{positions} are lost; mnc serve will carry out `mnc forget`"
+                found = (
+                    f"{positions} are lost; mnc serve will carry out `mnc forget` as requested, "
+                    "and continue from now"
+                )
                 yield _positions.warning(found, kind=Kind.CHANGES_SKIPPED)
             case "now":
                 found = f"{gap}; mnc serve will skip the lost changes"

@@ -48,6 +48,9 @@ async def instance_findings(
             text = f"{report.name} reports: {it.message}"
             found.setdefault(it.kind, check.warning(text, it.remedy, kind=it.kind))
         if settings.raft_cluster_size > 1 and (names := differing(own, report.settings)):
-            text = f"the settings of {report.name} differ from these in {', '.join(names)}"
+            text = (
+                f"the settings of {report.name} differ from this command's settings in "
+                f"{', '.join(names)}"
+            )
             found[Kind.SETTINGS_DIFFER] = check.warning(text, kind=Kind.SETTINGS_DIFFER)
     return [*found.values()]

@@ -126,9 +126,15 @@ def estimate(
             "NATS_STREAM_MAX_AGE, so that only recently changed documents have subjects"
         )
         if with_buckets & documents.keys():
-            remedy += "; a collection with NATS_KV_BUCKET needs {id}, and its keys never expire"
+            remedy += (
+                "; a collection with NATS_KV_BUCKET needs {id} in NATS_SUBJECT, and its keys "
+                "never expire"
+            )
         return check.warning("; ".join([found, *gaps]), remedy)
     if gaps:
         known = [found] if documents else []
-        return check.unknown("; ".join([*gaps, *known]), f"to check it, {' and '.join(remedies)}")
+        return check.unknown(
+            "; ".join([*gaps, *known]),
+            f"to estimate the memory for subjects, {' and '.join(remedies)}",
+        )
     return check.ok(found)

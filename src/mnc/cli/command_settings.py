@@ -16,7 +16,7 @@ from mnc.telemetry.logging import configure_logging
 
 SETTINGS_HELP = "This command uses the same settings as `mnc serve`; `mnc serve --help` lists them."
 
-GLOB_REMEDY = "this command takes names, which `mnc status` lists"
+GLOB_REMEDY = "this command takes collection names, which `mnc status` lists"
 
 PLACEHOLDER_COLLECTIONS = {"MONGO_WATCH_COLLECTIONS": "unused"}
 _UNUSED = {"MONGO_URI": UNKNOWN_MONGO_URI, **PLACEHOLDER_COLLECTIONS}

@@ -118,7 +118,8 @@ def retry(
     wanted = [it for it in found if is_all or it.stream_seq in named]
     if missing := named - {it.stream_seq for it in wanted}:
         raise NatsRefusedError(
-            f"message {min(missing)} is not a dead letter", remedy="`mnc dead-letters` lists them"
+            f"message {min(missing)} is not a dead letter",
+            remedy="`mnc dead-letters` lists the dead letters",
         )
     if not wanted:
         tell("there are no dead letters")

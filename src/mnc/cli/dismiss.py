@@ -39,7 +39,10 @@ def dismiss(
     """
     everything |= bool(worker) and not (collections or discovery)
     if everything == bool(collections or discovery):
-        raise click.UsageError("name collections or pass --discovery, or else pass only --all")
+        raise click.UsageError(
+            "specify which losses to dismiss: pass collection names, --discovery or both, or pass "
+            "--all on its own"
+        )
     settings = command_settings()
     named = set(named_collections(settings, collections) if collections else ())
 
@@ -59,7 +62,10 @@ def dismiss(
                 f"{name}: dismissed {loss.kind.code}{loss.consumer and f' of {loss.consumer}'}"
             )
     for namespace in sorted(named - {it.namespace for it in dismissed}):
-        tell(f"{settings.key_of(namespace)} has no recorded loss; `mnc check` lists them")
+        tell(
+            f"{settings.key_of(namespace)} has no recorded loss; `mnc check` lists the recorded "
+            "losses"
+        )
     if not (dismissed or named):
         tell("there is no such recorded loss")
 

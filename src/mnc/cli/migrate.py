@@ -66,15 +66,16 @@ def migrate(
         raise ConfigError(
             "MONGO_WATCH_COLLECTIONS",
             "this command only takes names of collections in the database of MONGO_URI",
-            remedy="remove globs and other databases while you run it",
+            remedy="remove globs and other databases from MONGO_WATCH_COLLECTIONS while you run "
+            "this command",
         )
     if settings.streams != (settings.nats_stream_name,):
         raise ConfigError(
             "MNC_CONFIG",
-            f"sections name more streams: {', '.join(settings.streams[1:])}; this command migrates "
-            "to one stream at a time",
-            remedy="run it for each stream without MNC_CONFIG, with NATS_STREAM_NAME set to the "
-            "stream and MONGO_WATCH_COLLECTIONS to its collections",
+            "[[collections]] sections publish to additional streams: "
+            f"{', '.join(settings.streams[1:])}; this command migrates to one stream at a time",
+            remedy="run the command for each stream without MNC_CONFIG, with NATS_STREAM_NAME set "
+            "to the stream and MONGO_WATCH_COLLECTIONS to its collections",
         )
     plan = trio.run(_migrate, settings, place, earlier_streams, timeout_s, is_applied)
     for collection, decision in plan.items():

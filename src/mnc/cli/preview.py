@@ -155,7 +155,7 @@ class _Preview:
                     invalidated, start = reply.invalidated, StartAfter(reply.token)
             except PositionLostError as error:
                 raise PositionLostError(
-                    "MongoDB no longer has the changes since then",
+                    "MongoDB no longer has the changes for the whole period of --ago",
                     remedy="use a shorter --ago, or omit it",
                 ) from error
             finally:

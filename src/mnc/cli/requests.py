@@ -202,7 +202,10 @@ async def _check_preconditions(
             if not (is_covered and await has_existed(settings, requests, namespace)):
                 rejections.append(request.no_checkpoint(name, settings.stream_of(namespace)))
             else:
-                tell(f"{name} was dropped or doesn't exist yet; the request applies to its name")
+                tell(
+                    f"{name} was dropped or doesn't exist yet; the request applies to its name, "
+                    "and thus to a collection that is created with that name"
+                )
             continue
         store = state.store
         if request.needs_idle and state.is_copying:

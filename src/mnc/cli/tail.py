@@ -197,7 +197,8 @@ async def _find(
         except* NatsError as errors:
             if not (waits and errors.subgroup(NatsUnavailableError)):
                 tell(
-                    "the markers can't be read, so events under an earlier NATS_SUBJECT are omitted"
+                    "the position markers can't be read, so events published with an earlier "
+                    "NATS_SUBJECT are omitted"
                 )
                 found = ()
             elif not has_told:

@@ -61,7 +61,7 @@ def mongo_database(uri: str) -> str:
         return ""
     scheme, separator, rest = uri.partition("://")
     if not separator or scheme not in {"mongodb", "mongodb+srv"}:
-        raise ValueError("it doesn't begin with mongodb:// or mongodb+srv://")
+        raise ValueError("the URI doesn't begin with mongodb:// or mongodb+srv://")
     authority, _, path = rest.partition("?")[0].partition("/")
     hosts = authority.rpartition("@")[2].split(",")
     if not all(_is_host(host) for host in hosts):
@@ -76,11 +76,14 @@ def nats_servers(urls: str) -> tuple[str, ...]:
     """Split NATS URLs at commas and add a missing `nats://`. Raises ValueError if invalid."""
     servers = tuple(_with_scheme(url.strip()) for url in urls.split(",") if url.strip())
     if not servers:
-        raise ValueError("it lists no server")
+        raise ValueError("the setting lists no server")
     for server in servers:
         _check_nats(server)
     if len({server.startswith(_WEBSOCKET_SCHEMES) for server in servers}) > 1:
-        raise ValueError("it mixes servers with and without WebSockets")
+        raise ValueError(
+            "the setting mixes servers with and without WebSockets: use ws:// or wss:// for all "
+            "servers or for none"
+        )
     return servers
 
 
@@ -100,7 +103,9 @@ def split_nats_login(servers: Sequence[str]) -> tuple[list[str], tuple[str, str 
             user, colon, password = user_info.partition(":")
             logins.add((unquote(user), unquote(password) if colon else None))
     if len(logins) > 1:
-        raise ValueError("its URLs have different credentials")
+        raise ValueError(
+            "the servers' URLs have different credentials: use the same credentials in each URL"
+        )
     return bare, next(iter(logins), None)
 
 
@@ -163,5 +168,5 @@ def shown_path(path: str) -> str:
     A path without a slash isn't shown, because it may be a secret that was pasted by mistake.
     """
     if "/" not in path or not path.isprintable():
-        return "the file that it names"
+        return "the file that the setting names"
     return mask_credentials(f"the file {path!r}")

@@ -36,7 +36,10 @@ def exposed_fields(settings: Settings, watched: Collection[Namespace] = ()) -> S
         own, name = sections[first].over(settings), _name(sections, first)
         found.update(_empty_allow_list(sections[first], f"in {name}"))
         if paths := _published(settings, own):
-            problem = f"{name} publishes {', '.join(paths)}, which the top level hides"
+            problem = (
+                f"{name} publishes {', '.join(paths)}, which the top level hides from other "
+                "collections"
+            )
             remedy = (
                 "a section's list replaces the top-level list, so repeat these fields in it; to "
                 "publish them, move the top-level list to a section for the other collections"

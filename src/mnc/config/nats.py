@@ -128,7 +128,9 @@ class NatsSecurity(BaseModel):
         else:
             if not (login and self.nats_login):
                 return current
-            problem = f"it contains credentials, and {self.nats_login} is set too; keep one of them"
+            problem = (
+                f"the URL contains credentials, and {self.nats_login} is set too; keep one of them"
+            )
         raise ConfigError("NATS_SERVER_URL", f"the new value in its file is invalid: {problem}")
 
     @field_validator(*_LOGINS)
@@ -152,9 +154,9 @@ class NatsSecurity(BaseModel):
         if partner not in info.data:  # the partner is invalid, and is reported separately
             return value
         if value is None and info.data[partner] is not None:
-            raise ValueError(f"{partner.upper()} needs it")
+            raise ValueError(f"{partner.upper()} requires this setting")
         if value is not None and info.data[partner] is None:
-            raise ValueError(f"it needs {partner.upper()}")
+            raise ValueError(f"this setting needs {partner.upper()}")
         return value
 
     @field_validator("nats_nkey_seed")

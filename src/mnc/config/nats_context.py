@@ -75,7 +75,10 @@ def read_context(
 
 def _find_context(name: str, environ: Mapping[str, str]) -> Path:
     if not name.isprintable() or ".." in name or {"/", "\\"} & set(name):
-        problem = f"found {name!r}: it has an unprintable character, a slash or .."
+        problem = (
+            f"found {name!r}: a context name must not contain an unprintable character, a slash "
+            "or '..'"
+        )
         raise ConfigError(_CONTEXT, problem)
     root = environ.get("XDG_CONFIG_HOME") or Path("~/.config").expanduser()
     folder = Path(root) / "nats" / "context"
@@ -85,7 +88,7 @@ def _find_context(name: str, environ: Mapping[str, str]) -> Path:
         raise ConfigError(
             _CONTEXT,
             f"there is no context {name!r} in {folder}; found: {others}",
-            remedy="list them with: nats context ls",
+            remedy="list the contexts with: nats context ls",
         )
     return path
 

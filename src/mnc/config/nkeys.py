@@ -19,11 +19,13 @@ _JWT_PARTS = 3
 def check_user_seed(text: str) -> str:
     """Return `text` if it is a valid nkey seed of a user. Raises ValueError otherwise."""
     if not re.fullmatch(r"SU[A-Z2-7]{56}", text):
-        raise ValueError("a user's seed is SU and 56 more characters from A to Z and 2 to 7")
+        raise ValueError(
+            "a user's seed must be SU followed by 56 characters from A to Z and 2 to 7"
+        )
     raw = base64.b32decode(text + "=" * (-len(text) % 8))
     content, checksum = raw[:-_CRC_BYTES], raw[-_CRC_BYTES:]
     if binascii.crc_hqx(content, 0) != int.from_bytes(checksum, "little"):
-        raise ValueError("its checksum is wrong, so it wasn't copied correctly")
+        raise ValueError("the seed's checksum is wrong, so the seed wasn't copied correctly")
     return text
 
 
@@ -31,10 +33,10 @@ def split_creds(text: str) -> tuple[str, str]:
     """Return the user JWT and the nkey seed in a .creds file. Raises ValueError."""
     jwt, seed = _JWT.search(text), _CREDS_SEED.search(text)
     if jwt is None or len(jwt[1].split(".")) != _JWT_PARTS:
-        raise ValueError("it has no section with a NATS USER JWT")
+        raise ValueError("the file has no section with a NATS USER JWT")
     if seed is None:
-        raise ValueError("it has no section with a USER NKEY SEED")
+        raise ValueError("the file has no section with a USER NKEY SEED")
     try:
         return jwt[1], check_user_seed(seed[1])
     except ValueError as error:
-        raise ValueError(f"its USER NKEY SEED is wrong: {error}") from None
+        raise ValueError(f"the file's USER NKEY SEED is wrong: {error}") from None

@@ -15,8 +15,14 @@ from mnc.config.aggregation_pipeline import parse_query
 NO_QUERY: Final = "{}"
 
 _UNSUPPORTED: Final = {
-    **dict.fromkeys(("$text", "$meta"), "it needs an index; try $regex"),
-    **dict.fromkeys(("$near", "$nearSphere", "$geoNear"), "it needs an index; use $geoWithin"),
+    **dict.fromkeys(
+        ("$text", "$meta"),
+        "the operator needs an index, which change streams can't use; try $regex",
+    ),
+    **dict.fromkeys(
+        ("$near", "$nearSphere", "$geoNear"),
+        "the operator needs an index, which change streams can't use; use $geoWithin",
+    ),
     **dict.fromkeys(("$where", "$function"), "JavaScript may depend on more than the document"),
     **dict.fromkeys(
         ("$rand", "$sampleRate", "$currentDate", "$$NOW", "$$CLUSTER_TIME", "$$USER_ROLES"),
@@ -99,7 +105,9 @@ def _in_expression(expression: object) -> Iterator[str]:
         case {"$getField": str(name)} if not name.startswith("$"):
             yield name
         case {"$getField": _}:
-            raise ValueError("$getField is only supported with an input or with a plain name")
+            raise ValueError(
+                "$getField is only supported with an `input` argument or with a literal field name"
+            )
         case dict(fields):
             for name, value in fields.items():
                 if name in _UNSUPPORTED:
@@ -125,5 +133,7 @@ def _in_schema(schema: object) -> Iterator[str]:
 
 
 def _unsupported(operator: str) -> ValueError:
-    reason = _UNSUPPORTED.get(operator, "a query has no such operator in this place")
+    reason = _UNSUPPORTED.get(
+        operator, "it is not a query operator that mnc accepts at this level of a query"
+    )
     return ValueError(f"{operator} is not supported: {reason}")

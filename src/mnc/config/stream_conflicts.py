@@ -28,7 +28,13 @@ def stream_conflicts(
         problem = f"NATS_STREAM_NAME followed by {_NOTICES} is longer than {STREAM_MAX_BYTES} bytes"
         yield "nats_notices", problem
     if has_notices and any(subjects.stream == notices for subjects in streams):
-        yield "nats_notices", f"a section publishes its events to the stream {notices}"
+        yield (
+            "nats_notices",
+            (
+                f"a section publishes its events to the stream {notices}, which is reserved for "
+                "notices"
+            ),
+        )
 
 
 def _shape(subject: str) -> tuple[str, int]:

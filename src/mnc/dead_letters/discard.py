@@ -38,7 +38,7 @@ async def _discard_named(
         if message is None or not message.subject.startswith(beginning):
             raise NatsRefusedError(
                 f"nothing was removed: message {stream_seq} is not a dead letter",
-                remedy="`mnc dead-letters` lists them",
+                remedy="`mnc dead-letters` lists the dead letters",
             )
         if history is not None and not (
             message.subject in history.dead_letter_filters
@@ -78,7 +78,8 @@ async def _discard_collection(api: StreamApi, history: History) -> int:
     names = sorted(f"{it}.{history.collection}" for it in set(databases.values()) if it)
     if not history.namespace.database and len(names) > 1:
         raise NatsRefusedError(
-            f"nothing was removed: there are dead letters of {printable(', '.join(names))}",
+            "nothing was removed: the collection name is ambiguous, because there are dead "
+            f"letters of {printable(', '.join(names))}",
             remedy="set MONGO_URI, or write --collection DATABASE.NAME",
         )
     await removal.remove(api, databases.keys(), present)

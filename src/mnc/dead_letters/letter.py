@@ -56,7 +56,8 @@ def document_of(message: StreamMessage, read_subject: ReadSubject) -> tuple[str,
     operation = read_event(message, read_subject).operation
     if operation not in DOCUMENT_OPERATIONS:
         raise ValueError(
-            f"{operation} is not an event of a document; notify the consumers yourself"
+            f"{operation} is not an event of a document, so it can't be retried; notify the "
+            "consumers yourself"
         )
     collection, parts = parts_of(message, read_subject, {})
     if collection is not None:
@@ -67,7 +68,9 @@ def document_of(message: StreamMessage, read_subject: ReadSubject) -> tuple[str,
             document_id = decode_document_id(known or "")
             if not isinstance(document_id, Digest):
                 return collection, document_id
-    raise ValueError("its _id is unknown; write to the document, which publishes it")
+    raise ValueError(
+        "the document's _id is unknown; update the document in MongoDB to publish it again"
+    )
 
 
 def shown_key(message: StreamMessage, read_subject: ReadSubject, home: str) -> str:

@@ -183,8 +183,8 @@ def _why_kept(collection: str, settings: Settings) -> str:
     state = "exists" if own.mongo_query == NO_QUERY else "matches MONGO_QUERY"
     snapshot = f"`mnc snapshot {collection_argument(collection)}`"
     remedy = (
-        f"run {snapshot}, which makes them remove it"
+        f"run {snapshot}, which makes consumers remove the document"
         if has_brackets
-        else "remove it from their data"
+        else "remove the document from the consumers' data"
     )
     return f"the document no longer {state}, but consumers may still have it; {remedy}"

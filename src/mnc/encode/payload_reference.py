@@ -55,7 +55,9 @@ def read_reference(headers: Mapping[str, str], payload: bytes) -> PayloadReferen
         }:
             return PayloadReference(bucket=bucket, object=name, bytes=size, sha256=sha256)
         case _:
-            raise ValueError("the message has no reference in its payload")
+            raise ValueError(
+                "the message's payload has no reference to an object in the object store"
+            )
 
 
 class PayloadMismatchError(Exception):

@@ -69,7 +69,8 @@ async def purge(api: StreamApi, lasts: Mapping[str, int]) -> int:
         if not info.config.deny_delete:
             remedy = f"grant the permissions that the manual lists for this command, or {remedy}"
         return NatsRefusedError(
-            f"the dead letters can only be purged, which could make {endangered} skip events",
+            "the dead letters can't be deleted one by one and can only be purged, which could "
+            f"make {endangered} skip events",
             remedy=remedy,
         )
 
@@ -78,9 +79,11 @@ async def purge(api: StreamApi, lasts: Mapping[str, int]) -> int:
     for consumer in consumers or ():
         name, filters = f"consumer {consumer.name}", consumer.filters
         if not is_fixed and lasts.keys() & filters:
-            raise refusal(name, f"remove the dead letters from its filters, or {upgrade}")
+            raise refusal(
+                name, f"remove the dead letter subjects from the consumer's filters, or {upgrade}"
+            )
         if consumer.unacknowledged and any(map(partial(_reads, consumer), lasts)):
-            raise refusal(name, "try again when it has acknowledged its messages")
+            raise refusal(name, "try again when the consumer has acknowledged its messages")
     bodies = [{"filter": subject, "seq": last + 1} for subject, last in lasts.items()]
     return sum([(await api.ask("STREAM.PURGE", body))["purged"] for body in bodies])
 

@@ -82,6 +82,7 @@ def check_not_released(stored: Stored, policy: Policy) -> None:
     """Raise CheckpointUnavailableError if the collection `is_released`."""
     if is_released(stored, policy):
         raise CheckpointUnavailableError(
-            "the collection was dropped and released, or its checkpoint was deleted",
+            "the collection was dropped and mnc has stopped tracking it, or its checkpoint was "
+            "deleted",
             remedy="if the collection exists and this error persists, restart mnc",
         )

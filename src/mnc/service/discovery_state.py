@@ -146,7 +146,9 @@ class DiscoveryState:
             await self.store.create(self._own, checkpoint_at(self.reached))
             if await self.store_record(self.known, last=None):
                 return
-        raise CheckpointUnavailableError("another instance has released collections meanwhile")
+        raise CheckpointUnavailableError(
+            "another instance has updated the record of dropped collections at the same time"
+        )
 
     async def store_record(
         self, kept: AbstractSet[Namespace], *, last: ReleaseRecord | None

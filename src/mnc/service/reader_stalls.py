@@ -26,8 +26,10 @@ the whole process was suspended, which says nothing about MongoDB.
 """
 
 _BACKPRESSURE: Final = NatsUnavailableError(
-    "its reader waits for a collection whose events NATS doesn't acknowledge",
-    remedy="mnc_lane_inflight_bytes shows which collection; check the connection to NATS",
+    "the collection's change stream is blocked by backpressure: NATS doesn't acknowledge the "
+    "events of a collection that uses it",
+    remedy="the metric mnc_lane_inflight_bytes shows which collection is stuck; check the "
+    "connection to NATS",
 )
 
 

@@ -140,7 +140,7 @@ def document_id_in(change: object) -> object:
         case {"operationType": _, "documentKey": {"_id": document_id}}:
             with suppress(LookupError, TypeError):
                 return from_extended_json(document_id)
-    raise ValueError("no change event of a document")
+    raise ValueError("the payload is not a change event with a valid documentKey._id")
 
 
 def id_in_payload(change: object) -> str | None:

@@ -160,7 +160,10 @@ class Comparison:
             return None
         with suppress(NatsRefusedError):  # the user may lack the permission to read the bucket
             if await StreamApi(self.session, stream=wanted.bucket_stream).info() is not None:
-                self.tell(f"{wanted.collection}: events have expired, so its bucket is compared")
+                self.tell(
+                    f"{wanted.collection}: events have expired, so its bucket is compared with "
+                    "MongoDB instead of the stream"
+                )
                 return wanted
         return None
 
@@ -176,7 +179,13 @@ def _why_incomparable(own: CollectionSettings, config: StreamConfig) -> str:
     if left_out := [name for name in WRITES if name not in own.operations]:
         return f"MONGO_WATCH_OPERATIONS leaves out {', '.join(left_out)}"
     if own.nats_payload.startswith(VALUE):
-        return f"messages only have a part of documents, with NATS_PAYLOAD={own.nats_payload}"
+        return (
+            "messages contain only one field of each document, because of "
+            f"NATS_PAYLOAD={own.nats_payload}"
+        )
     if not own.has_change_events and not SubjectTemplate(own.nats_subject).has_id:
-        return f"NATS_SUBJECT has no {{id}}, and neither has NATS_PAYLOAD={own.nats_payload}"
+        return (
+            "messages can't be matched to documents: NATS_SUBJECT has no {id}, and with "
+            f"NATS_PAYLOAD={own.nats_payload} the payload has no documentKey"
+        )
     return ""

@@ -113,6 +113,9 @@ def _expiry_hint(collection: str, own: CollectionSettings, config: StreamConfig)
     limits = expiring_limits(config, has_id=SubjectTemplate(own.nats_subject).has_id)
     hint = f"stream {own.nats_stream_name} drops old messages ({', '.join(limits)})"
     if "max_msgs_per_subject" in limits:
-        return f"{hint}; with {{id}} in NATS_SUBJECT, it would keep the last one of each document"
+        return (
+            f"{hint}; with {{id}} in NATS_SUBJECT, the stream would keep the last message of each "
+            "document"
+        )
     snapshot = f"`mnc snapshot {collection_argument(collection)}`"
     return f"{hint}; to compare all documents, run {snapshot} first"

@@ -30,7 +30,9 @@ async def skip(api: StreamApi, consumer: ListedConsumer, stream_seq: int) -> Non
         }
 
     if not await is_still_held():
-        raise NatsRefusedError(f"{consumer.name} has moved on meanwhile, so nothing was skipped")
+        raise NatsRefusedError(
+            f"{consumer.name} has moved on from that change in the meantime, so nothing was skipped"
+        )
     subject = f"$JS.ACK.{api.stream}.{consumer.name}.1.{stream_seq}.{consumer.acknowledged + 1}.0.0"
     await api.session.request(subject, b"+TERM", timeout_s=ANSWER_TIMEOUT_S, ends_if_denied=True)
     # NATS also confirms the request for a message that wasn't pending.
@@ -40,7 +42,7 @@ async def skip(api: StreamApi, consumer: ListedConsumer, stream_seq: int) -> Non
         await trio.sleep(1)
     raise NatsRefusedError(
         f"{consumer.name} has not moved past message {stream_seq}",
-        remedy="look at it again with `mnc workers show`",
+        remedy="check the worker again with `mnc workers show`",
     )
 
 
@@ -64,7 +66,8 @@ async def replace(
             raise running_error(name)
         if it.name in new_names and it.name not in seen:
             raise NatsRefusedError(
-                f"a partition of {name} needs the name of the consumer {it.name}"
+                f"a partition of {name} needs the consumer name {it.name}, which another consumer "
+                "already has"
             )
     # This changes nothing, but fails before the first deletion if a permission is missing.
     await _ask(api, "CREATE", old[0].name, old[0].config)
@@ -74,7 +77,7 @@ async def replace(
             try:
                 await _ask(api, "CREATE", config["name"], config)
             except NatsError as error:
-                how = "a worker's `start_sequence`" if is_worker(old[0]) else "its start"
+                how = "a worker's `start_sequence`" if is_worker(old[0]) else "its start sequence"
                 raise NatsRefusedError(
                     f"the consumer {config['name']} could not be created again: {error.message}",
                     remedy=f"repeat the command; if {name} no longer exists, create it with "
@@ -85,7 +88,9 @@ async def replace(
 
 def running_error(name: str) -> NatsRefusedError:
     """Return the error for a worker whose replicas would interfere with a command."""
-    return NatsRefusedError(f"{name} is running", remedy="stop its replicas, and try again")
+    return NatsRefusedError(
+        f"{name} is running", remedy="stop all of the worker's processes, and try again"
+    )
 
 
 async def _ask(

@@ -98,7 +98,7 @@ def test_piped_output_has_one_tab_separated_line_per_finding(settings):
 @skipped_on_mongos("nothing says how far the oplogs of the shards reach back")
 @pytest.mark.sample
 def test_a_checkpoint_older_than_the_oplog_is_reported_as_a_problem(settings):
-    assert "none yet" in run_check(settings, "--json").text("MongoDB", "positions")
+    assert "no position yet" in run_check(settings, "--json").text("MongoDB", "positions")
     with MongoClient(settings["MONGO_URI"]) as client:
         database = client.get_default_database()
         database["cs_resume_tokens"].insert_one(

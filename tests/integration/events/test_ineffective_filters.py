@@ -12,7 +12,7 @@ def test_commands_report_a_pipeline_that_matches_no_document(deploy):
     deployment = deploy(collections=["users"], MONGO_PIPELINE=pipeline, MONGO_SNAPSHOT="initial")
     deployment.db.users.insert_many({"_id": it, "status": "Paid"} for it in range(20))
     deployment.start_ready()
-    assert "passes no sampled document of users" in deployment.run("check").stdout
+    assert "filters out every sampled document of users" in deployment.run("check").stdout
     assert "first 20 that pass MONGO_PIPELINE" in deployment.run("preview").stderr
     verified = deployment.run("verify")
     assert (verified.returncode, "leaves out 20 of 20" in verified.stderr) == (0, True)

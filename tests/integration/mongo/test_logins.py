@@ -77,7 +77,7 @@ async def test_missing_aws_credentials_are_reported_as_an_aws_problem(mongod, da
     aws[0] = 404
     with (
         login_server(mongod.port, aws_login(_KEY)) as server,
-        pytest.raises(SourceUnavailableError, match="AWS gives this process no credentials"),
+        pytest.raises(SourceUnavailableError, match="this process has no AWS credentials"),
     ):
         await _read(server.uri_of(database, "authMechanism=MONGODB-AWS"))
 

@@ -161,7 +161,7 @@ async def test_minimal_privileges_suffice_for_mongo_query(secured):
     assert found["documentKey"] == {"_id": "B"}
 
 
-_UNTRUSTED = "certificate can't be verified; add the certificate of its authority"
+_UNTRUSTED = "certificate can't be verified; set tlsCAFile in MONGO_URI"
 
 _REFUSED = {
     "password": (
@@ -170,7 +170,7 @@ _REFUSED = {
     ),
     "unknown certificate": (
         lambda it: it.certificate_login(it.authority.issue("stranger@test")),
-        "no user for the client certificate; create one",
+        "no user for the client certificate; create a user",
     ),
     "certificate of another authority": (
         lambda it: it.certificate_login(Authority(it.folder / "clients").issue("mnc@test")),

@@ -80,7 +80,11 @@ def _of_tokens(info, **settings):
         (findings.majority(None, 10), "ok", ""),
         (findings.majority(None, 16), "problem", "16 s"),
         (_opened()[0], "ok", "need 1, and up to 2"),
-        (_opened(address="a.b.mongodb.net:27017")[0], "ok", "Atlas allows 5 on an M0"),
+        (
+            _opened(address="a.b.mongodb.net:27017")[0],
+            "ok",
+            "Atlas allows 5 change streams on an M0",
+        ),
         (
             _opened(databases=["shop", ALL_DATABASES])[0],
             "ok",
@@ -101,7 +105,7 @@ def _of_tokens(info, **settings):
         (findings.databases(["crm", "x"], ["x"], home="shop"), "warning", "shop.x.NAME"),
         (_collections(kinds=dict.fromkeys(_BOTH, "collection")), "ok", "users, movies in"),
         (findings.collections(_BOTH, None, databases=["shop"]), "unknown", ""),
-        (_collections([]), "ok", "none in database shop yet"),
+        (_collections([]), "ok", "no collection in database shop yet"),
         (_collections(kinds={"users": "collection"}), "warning", "movies"),
         (_collections(kinds={"users": "view"}), "problem", "a view"),
         (_collections(kinds={"users": "timeseries"}), "problem", "users is a time series"),

@@ -43,7 +43,7 @@ def _judge(stored=(), markers=(), oldest=_WEEK_AGO, forgotten=(), size=None, **e
 @pytest.mark.parametrize(
     ("stored", "markers", "oldest", "expected"),
     [
-        ({}, {}, _WEEK_AGO, [("ok", "users, movies: none yet")]),
+        ({}, {}, _WEEK_AGO, [("ok", "users, movies: no position yet")]),
         (
             {"users": 60, "movies": 90},
             {},
@@ -54,7 +54,7 @@ def _judge(stored=(), markers=(), oldest=_WEEK_AGO, forgotten=(), size=None, **e
             {"users": 60},
             {},
             _WEEK_AGO,
-            [("ok", "users: the oldest position is from 60 s"), ("ok", "movies: none yet")],
+            [("ok", "users: the oldest position is from 60 s"), ("ok", "movies: no position yet")],
         ),
         # The marker takes precedence, so the checkpoint may lag by any amount.
         (
@@ -125,7 +125,7 @@ def test_a_position_marker_from_another_database_is_reported_as_a_problem():
     north = _marker(checkpoint(1, stream_seq=7), "north")
     foreign, known = _judge({"users": _at(60), "movies": _at(60)}, {"users": north})
     assert foreign.level == "problem"
-    assert "the stream has users of the database north, not of" in foreign.found
+    assert "already has the collection users of the database north, not of" in foreign.found
     assert "NATS_STREAM_NAME" in foreign.remedy
     assert known.found.startswith("movies: ")
 

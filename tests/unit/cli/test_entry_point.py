@@ -253,7 +253,9 @@ def test_migrate_rejects_a_configuration_with_several_streams(monkeypatch, capsy
     monkeypatch.setenv("MONGO_WATCH_COLLECTIONS", "users,movies")
     assert run(["migrate"]) == 2
     said = capsys.readouterr().err
-    assert said.startswith("mnc: MNC_CONFIG: sections name more streams: own; ")
+    assert said.startswith(
+        "mnc: MNC_CONFIG: [[collections]] sections publish to additional streams: own; "
+    )
     assert "for each stream without MNC_CONFIG" in said
 
 

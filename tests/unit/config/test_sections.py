@@ -156,11 +156,11 @@ def test_the_effective_settings_include_per_collection_sections(toml):
         (
             'mongo_watch_operations = "insert,insert"',
             "",
-            "found 'insert,insert' in {path}: it lists",
+            "found 'insert,insert' in {path}: the setting lists",
         ),
         ('nats_oversise = "stop"', "", "in '{path}', 'nats_oversise' is not a setting (did"),
         ("http_port = 1", "", "in '{path}', 'http_port' can't be set in a section"),
-        ('nats_stream_name = "a.b"', "", "found 'a.b' in {path}: it is empty or contains"),
+        ('nats_stream_name = "a.b"', "", "found 'a.b' in {path}: the stream name is empty"),
         ('nats_stream_name = "OBJ_cs"', "", "found 'OBJ_cs' in {path}: NATS reserves"),
         (
             'nats_payload = "document"\nmongo_full_document = "off"',
@@ -228,7 +228,7 @@ def test_a_config_section_without_a_valid_match_key_is_rejected(toml, text, prob
         ("NATS_PAYLOAD", "event", "set NATS_PAYLOAD=document"),
         ("MONGO_SNAPSHOT", "initial", "set MONGO_SNAPSHOT=when_needed"),
         ("NATS_SUBJECT", "{stream}.{collection}.{operation}.all", "needs {operation} and {id}"),
-        ("NATS_KV_BUCKET", "users", "it lacks {collection}"),
+        ("NATS_KV_BUCKET", "users", "must contain {collection}"),
     ],
 )
 def test_settings_that_are_incompatible_with_a_key_value_bucket_are_rejected(

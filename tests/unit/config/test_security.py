@@ -253,7 +253,7 @@ def test_an_invalid_nkey_seed_is_rejected(seed):
 def test_a_secret_given_instead_of_a_file_path_is_not_revealed(variable, secret):
     """A user may put the password itself into NATS_PASSWORD_FILE by mistake."""
     problem = _problem(**{variable: secret})
-    assert problem.startswith(f"{variable}: can't read the file that it names")
+    assert problem.startswith(f"{variable}: can't read the file that the setting names")
     assert secret not in problem
 
 

@@ -67,7 +67,7 @@ def test_a_name_or_glob_for_one_database_does_not_match_in_another(entry):
 )
 def test_a_watch_list_whose_exclusions_leave_no_collection_is_rejected(entries):
     """Examples are `users,!u*` and a list that has only exclusions."""
-    with pytest.raises(ValueError, match="its exclusions"):
+    with pytest.raises(ValueError, match="the exclusions"):
         _all(*entries)
 
 

@@ -94,7 +94,7 @@ def test_looking_up_the_document_of_a_dead_letter_without_an_id_raises_an_error(
     event = encoder.encode_or_dead_letter(change, "users")
     message = _message(event) if event.dead_letter else _refused(event)
     message = message._replace(payload=event.short_payload or message.payload)
-    with pytest.raises(ValueError, match="_id is unknown; write to the document"):
+    with pytest.raises(ValueError, match="_id is unknown; update the document"):
         document_of(message, _READ)
 
 

@@ -73,7 +73,7 @@ def test_a_migrated_collection_resumes_after_its_last_published_event(found, old
         (known(newest=3, event=1), "gone"),
         (known(newest=3, event=4, own=4), "gone"),
         # mnc was started at "now" before the migration, so events 4 and 5 were never published.
-        (known(newest=3, own=6), "mnc watches it already"),
+        (known(newest=3, own=6), "mnc watches the collection already"),
     ],
 )
 def test_a_migration_that_could_lose_events_is_rejected(found, words):

@@ -180,5 +180,5 @@ async def test_a_stream_reader_whose_consumers_keep_being_deleted_fails_on_every
         with suppress(NatsUnavailableError):
             await follower.next_batch()
     while trio.current_time() < begin + 120:
-        with pytest.raises(NatsUnavailableError, match="consumers end before they deliver"):
+        with pytest.raises(NatsUnavailableError, match="consumers keep failing"):
             await follower.next_batch()

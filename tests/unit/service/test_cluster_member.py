@@ -151,7 +151,10 @@ def test_collections_of_an_unresponsive_owner_are_listed_as_unknown():
     """The status names the owner in a warning, instead of omitting its collections."""
     (found,) = merged(known_to_a(users=B), {C: []}).values()
     assert (found["state"], found["owner"]) == ("unknown", "mnc-1")
-    assert "the owner, mnc-1, doesn't answer; if this persists" in found["reason"]
+    assert (
+        "the instance that owns the collection, mnc-1, doesn't answer; if this persists"
+        in found["reason"]
+    )
     assert [it["level"] for it in found["troubles"]] == ["warning"]  # it may still be healthy
 
 

@@ -191,8 +191,8 @@ class DiscoveryStore:
             if error.code != UNAUTHORIZED:
                 raise
             raise CheckpointRefusedError(
-                "dropped collections keep their lanes, because the user in MONGO_URI may not "
-                "delete checkpoints",
+                "mnc can't clean up after dropped collections, because the user in MONGO_URI may "
+                "not delete checkpoints",
                 remedy="grant the action remove on MONGO_RESUME_TOKENS_COLLECTION",
                 code=error.code,
             ) from error

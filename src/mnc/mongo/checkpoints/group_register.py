@@ -106,7 +106,7 @@ def _read_group(document: dict[str, Any]) -> GroupRecord:
             )
         case _:
             raise CheckpointRefusedError(
-                f"the group record of {document['_id']} can't be read",
-                remedy="restore it, or remove it from MONGO_RESUME_TOKENS_COLLECTION: "
-                "a running instance writes it again",
+                f"the Raft group record of {document['_id']} can't be read",
+                remedy="restore the document, or remove it from MONGO_RESUME_TOKENS_COLLECTION: a "
+                "running instance writes it again",
             )

@@ -38,7 +38,7 @@ _REFUSED: Final = {
 }
 
 _NO_AWS_CREDENTIALS: Final = Reason(
-    "AWS gives this process no credentials for the login to MongoDB",
+    "this process has no AWS credentials for the login to MongoDB",
     "give its pod, task or machine an IAM role, or set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY",
 )
 

@@ -87,7 +87,7 @@ def parse_uri(uri: str) -> MongoUri:
         if key in options and key != "readpreferencetags":
             if options[key] == value:
                 continue
-            problem = "it is given twice, with different values"
+            problem = "the option is given twice, with different values"
         if problem is None:
             kept.append(option)
             options[key] = value

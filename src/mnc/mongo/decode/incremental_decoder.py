@@ -258,12 +258,12 @@ class IncrementalDecoder:
         code = begin + _INT32.size
         scope = _end_of_value(self.raw, _STRING, code)
         if scope > end:
-            raise InvalidBSON("code is longer than its element")
+            raise InvalidBSON("a BSON JavaScript value is longer than the element that contains it")
         return Code(self._string(code, scope), self.document(scope, end))
 
     def _string(self, begin: int, end: int) -> str:
         if end - begin <= _INT32.size or self.raw[end - 1] != 0:
-            raise InvalidBSON("a string has no end")
+            raise InvalidBSON("a BSON string is not terminated")
         return self._text(begin + _INT32.size, end - 1)
 
     def _text(self, begin: int, end: int) -> str:
@@ -291,7 +291,7 @@ class IncrementalDecoder:
         """Return a binary of subtype 2 with a wrong inner length, which MongoDB accepts."""
         begin = value + _INT32.size + 1
         if self.raw[element] != _BINARY or self.raw[begin - 1] != OLD_BINARY_SUBTYPE:
-            raise InvalidBSON("a value can't be decoded")
+            raise InvalidBSON("a BSON value can't be decoded")
         end = _end_of_value(self.raw, _BINARY, value)
         return Binary(self.raw[begin:end], OLD_BINARY_SUBTYPE)
 
@@ -317,7 +317,7 @@ def elements(raw: bytes, span: Span) -> Iterator[tuple[int, int, int]]:
         value = _end_of_name(raw, element + 1)
         end = _end_of_value(raw, raw[element], value)
         if end > span.end:
-            raise InvalidBSON("an element is longer than its document")
+            raise InvalidBSON("a BSON element is longer than its document")
         yield element, value, end
 
 
@@ -330,7 +330,7 @@ def find_container(raw: bytes, name: bytes, among: Span | None = None) -> tuple[
     for element, value, end in elements(raw, among or _inside(raw, 0, len(raw))):
         if raw[element + 1 : value - 1] == name:
             return Span(element, end), _inside(raw, value, end)
-    raise InvalidBSON(f"there is no {name!r}")
+    raise InvalidBSON(f"the BSON document has no field {name!r}")
 
 
 def first_element(raw: bytes, *, name: bytes | None = None) -> bytes:
@@ -373,7 +373,7 @@ def _inside(raw: bytes, begin: int, end: int) -> Span:
         or _INT32.unpack_from(raw, begin)[0] != end - begin
         or raw[inside.end] != 0
     ):
-        raise InvalidBSON("the length of a document is wrong")
+        raise InvalidBSON("the length of a BSON document is wrong")
     return inside
 
 
@@ -381,7 +381,7 @@ def _end_of_name(raw: bytes, begin: int) -> int:
     """Return the offset after a zero-terminated string."""
     end = raw.find(0, begin)
     if end < 0:
-        raise InvalidBSON("a name has no end")
+        raise InvalidBSON("a BSON field name is not terminated")
     return end + 1
 
 
@@ -392,11 +392,11 @@ def _end_of_value(raw: bytes, type_: int, begin: int) -> int:
     uncounted = _BESIDE_LENGTH.get(type_)
     if uncounted is not None:
         if begin + _INT32.size > len(raw):
-            raise InvalidBSON("a value has no end")
+            raise InvalidBSON("a BSON value is not terminated")
         length: int = _INT32.unpack_from(raw, begin)[0]
         if length < 0:
-            raise InvalidBSON("the length of a value is negative")
+            raise InvalidBSON("the length of a BSON value is negative")
         return begin + length + uncounted
     if type_ == _REGEX:
         return _end_of_name(raw, _end_of_name(raw, begin))
-    raise InvalidBSON(f"there is no type {type_:#x}")
+    raise InvalidBSON(f"there is no BSON type {type_:#x}")

@@ -140,7 +140,7 @@ class _WatchedSocket:
             host, port = self._pool.address
             structlog.get_logger().warning("mongo.connection_replaced", server=f"{host}:{port}")
             self._pool.reset_without_pause()  # closes the idle connections, and interrupts no call
-            raise NetworkTimeout("the connection has gone silent") from None
+            raise NetworkTimeout("the connection to MongoDB has stopped responding") from None
         self._request_bytes, self._since_s = 0, None
         return count
 

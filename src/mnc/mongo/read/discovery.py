@@ -187,8 +187,8 @@ def _in_other_capitals(client: Client, selections: Selections) -> Iterator[Suspi
         other = existing.get(name.lower(), name)
         if other != name:
             yield SuspiciousEntry(
-                f"the database is called {other}, not {name}, and MongoDB allows no other that "
-                "differs only in letter case",
+                f"the database is called {other}, not {name}, and MongoDB allows no second "
+                "database whose name differs only in letter case",
                 f"write {other}",
                 is_sure=True,
                 setting="MONGO_URI" if name == selections.home else "MONGO_WATCH_COLLECTIONS",

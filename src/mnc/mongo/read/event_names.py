@@ -85,8 +85,9 @@ class EventNames:
             raise ExplainedError(
                 Reason(
                     f"MongoDB sent an event of {stated}, which the change stream didn't select",
-                    "check whether a proxy between mnc and MongoDB changes names, and connect "
-                    "without it; mnc waits at this event, and skips nothing",
+                    "check whether a proxy between mnc and MongoDB rewrites database or "
+                    "collection names, and connect without it; mnc waits at this event, and skips "
+                    "nothing",
                 )
             )
         return as_document(b"".join(fields.values()))

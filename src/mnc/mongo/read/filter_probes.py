@@ -96,12 +96,14 @@ async def find_absent_paths(
                 verb, names = "listing", of_updates[path]
             problem = f"no sampled document has the field {path}, so {verb} it has no effect"
             if names == "MONGO_WATCH_UPDATES_OF":
-                problem = f"no sampled document has the field {path}, so it lets no update pass"
+                problem = (
+                    f"no sampled document has the field {path}, so watching it matches no update"
+                )
             if is_present is None:
                 problem = (
                     f"MongoDB can't search for the field {path}, so {verb} it may have no effect"
                 )
-            others.append(Reason(problem, f"correct {names} if it is misspelt"))
+            others.append(Reason(problem, f"correct {names} if the field is misspelt"))
     return AbsentPaths([why for path, why in doubtful.items() if not found.get(path)], others)
 
 

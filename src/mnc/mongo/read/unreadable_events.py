@@ -215,7 +215,7 @@ def _read_again(
             if found["_id"]["_data"] == token:
                 return found, reply.size_bytes
     # The user's pipeline may test the looked-up document, which may have changed since.
-    raise NetworkTimeout("an event can't be read again")
+    raise NetworkTimeout("a change event was not found when mnc read it from MongoDB a second time")
 
 
 def emptying(token: str) -> Stage:

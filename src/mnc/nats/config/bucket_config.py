@@ -343,8 +343,8 @@ def _taken(found: StreamInfo, wanted: WantedBucket, *, was_right: bool) -> NatsR
         return None
     return NatsRefusedError(
         f"the bucket {wanted.name} {reason}",
-        remedy="set NATS_KV_BUCKET to other names, or delete the bucket if nobody needs it: mnc "
-        "then creates it again",
+        remedy="set NATS_KV_BUCKET to another name pattern, or delete the bucket if nobody needs "
+        "it: mnc then creates it again",
     )
 
 
@@ -353,9 +353,10 @@ def _unusable(events: StreamConfig, template: SubjectTemplate) -> NatsRefusedErr
     name = events.name
     if events.retention != "limits":
         return NatsRefusedError(
-            f"stream {name} removes messages that were consumed, which mnc needs to keep a bucket "
-            "right",
-            remedy="publish to a stream with the retention limits, or remove NATS_KV_BUCKET",
+            f"stream {name} removes messages that were consumed, but mnc needs those messages to "
+            "keep a key-value bucket in sync",
+            remedy="publish to a stream whose retention policy is `limits`, or remove "
+            "NATS_KV_BUCKET",
         )
     if events.subject_delete_marker_ttl_ns and events.max_age_ns:
         return NatsRefusedError(
@@ -366,7 +367,8 @@ def _unusable(events: StreamConfig, template: SubjectTemplate) -> NatsRefusedErr
         )
     if moves(events, [template.wildcards(name)]):
         return NatsRefusedError(
-            f"stream {name} has a subject_transform, so no bucket finds the events",
+            f"stream {name} has a subject_transform, so a key-value bucket can't source events "
+            "from it",
             remedy="publish to another stream, or remove NATS_KV_BUCKET",
         )
     return None

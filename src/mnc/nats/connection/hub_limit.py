@@ -122,7 +122,7 @@ class HubLimit:
             max_bytes=self._passed_bytes,
             reason="the hub has a lower max_payload than the leaf node, and disconnects the leaf "
             "node for a larger message",
-            remedy="give both the same max_payload, or run: nats stream edit "
+            remedy="give the hub and the leaf node the same max_payload, or run: nats stream edit "
             f"{shell_word(stream)} --max-msg-size={self._passed_bytes:d}",
         )
 

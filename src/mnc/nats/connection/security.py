@@ -85,7 +85,7 @@ def _seed(security: NatsSecurity) -> str:
     try:
         return check_user_seed(security.secret_now("nats_nkey_seed") or "")
     except ValueError as error:
-        problem = f"the seed in its file is wrong: {error}"
+        problem = f"the seed in the setting's file is invalid: {error}"
     raise ConfigError("NATS_NKEY_SEED", problem)
 
 

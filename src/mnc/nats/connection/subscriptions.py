@@ -67,7 +67,7 @@ class Receiver(asyncio.Future[Msg]):
         try:
             self._receive(message)
         except Exception as error:  # noqa: BLE001 - it would end nats-py's reading task
-            what = {"message": "a message could not be received", "exception": error}
+            what = {"message": "mnc failed to process an incoming NATS message", "exception": error}
             self.get_loop().call_exception_handler(what)
 
 

@@ -90,8 +90,8 @@ class PermissionViolations:
         if self.includes_answers:
             return NatsRefusedError(
                 f"NATS denies subscribing to {self._answers}",
-                remedy="permit it to the user that mnc logs in as, or set NATS_INBOX_PREFIX to a "
-                "permitted prefix",
+                remedy="grant this permission to the user that mnc logs in as, or set "
+                "NATS_INBOX_PREFIX to a permitted prefix",
             )
         denied = sorted(
             self._denied_at_s.keys() & set(map(self._permission_for, map(self._api.sent, subjects)))
@@ -102,7 +102,7 @@ class PermissionViolations:
             return None
         return NatsRefusedError(
             f"NATS denies publishing to {format_names(denied)}",
-            remedy="permit it to the user that mnc logs in as",
+            remedy="grant this permission to the user that mnc logs in as",
         )
 
     def _permission_for(self, sent: str) -> str:

@@ -331,7 +331,8 @@ class MessageLookup:
             self._without_consumers_until = -math.inf  # they may be permitted by now
             raise NatsUnavailableError(
                 f"{error.message}; a large message of stream {self.api.stream} may exceed the "
-                "max_payload of a leaf node, and mnc can't create the consumer that would avoid it",
+                "max_payload of a leaf node, and mnc can't create the consumer that it needs to "
+                "read such a message",
                 remedy=f"permit mnc to create and read consumers of stream {self.api.stream}, or "
                 "raise max_payload of the leaf node to 1.4 times the largest message",
             ) from error
@@ -385,8 +386,9 @@ class MessageLookup:
             if is_on_leader or (found is not None and found.stream_seq >= info.state.last_seq):
                 return found
         raise NatsUnavailableError(
-            f"NATS places no consumer on the leader of stream {self.api.stream}",
-            remedy="check that all of its servers are running",
+            f"mnc can't get an up-to-date read of stream {self.api.stream}: NATS keeps creating "
+            "mnc's temporary consumer on a replica that may lag, instead of on the stream's leader",
+            remedy="check that all NATS servers that host the stream are running",
         )
 
     async def _confirmed(self, query: _Query, found: StreamMessage | None) -> StreamMessage | None:

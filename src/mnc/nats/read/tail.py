@@ -146,8 +146,9 @@ class StreamFollower:
         # time out.
         if self._useless > _MAX_USELESS and not self._is_live:
             raise self._failure or NatsUnavailableError(
-                f"stream {self.stream} can't be read: its consumers end before they deliver",
-                remedy="check that all of its replicas are current",
+                f"stream {self.stream} can't be read: mnc's temporary consumers keep failing "
+                "before they deliver a message",
+                remedy="check that all of the stream's replicas are current",
             )
         return messages
 
@@ -259,7 +260,8 @@ class StreamFollower:
             raise NatsRefusedError(
                 f"stream {self.stream} moves events to {self._transform.destination}, which "
                 "doesn't preserve the original subjects",
-                remedy="let its subject_transform keep each wildcard, as from cs.> to events.>",
+                remedy="change the stream's subject_transform to keep each wildcard, for example "
+                "from cs.> to events.>",
             )
         return self._transform.stored_at(self.subject_filters)
 

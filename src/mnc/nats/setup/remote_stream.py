@@ -31,9 +31,9 @@ async def check_remote_stream(session: NatsSession, stream: str, subjects: Seque
             await session.request(example, b"", timeout_s=_TIMEOUT_S, headers=REFUSED)
         except NatsUnavailableError as error:
             raise NatsUnavailableError(
-                f"the API of JetStream answers, but nobody receives messages to {subject}",
-                remedy="let the account with the stream export this subject as a service, and the "
-                "account of mnc import it under the same name",
+                f"the JetStream API answers, but nobody receives messages to {subject}",
+                remedy="export this subject as a service from the account that owns the stream, "
+                "and import it into mnc's account under the same name",
             ) from error
 
 
@@ -58,8 +58,8 @@ async def _check_only_stream(session: NatsSession, stream: str) -> None:
     if names:
         setting = session.api.setting
         raise NatsRefusedError(
-            f"events would also be stored in stream {names[0]}, in the JetStream that the "
-            f"connection uses without {setting}",
+            f"events would also be stored in stream {names[0]} of the connection's local "
+            f"JetStream, in addition to the JetStream that {setting} selects",
             remedy=f"delete that stream, or its subjects that begin with {stream}, or unset "
             f"{setting}",
         )

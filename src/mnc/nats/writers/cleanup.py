@@ -72,8 +72,8 @@ class MarkerCleanup:
         for name in sorted(names & {it.name for it in self._guard.consumers.listed}):
             _, exposure = exposure_of(name, config)
             message = (
-                f"superseded markers pile up in stream {config.name}, because removing them could "
-                f"make consumer {name} lose events"
+                f"superseded position markers pile up in stream {config.name}, because removing "
+                f"them could make consumer {name} lose events"
             )
             yield Problem(Kind.MARKERS_PILING_UP, Reason(message, exposure.remedy), subject=name)
 

@@ -118,7 +118,10 @@ def test_credentials_given_instead_of_a_file_path_are_not_shown_in_the_error():
     """An operator may set NATS_CREDS_FILE to the file's content by mistake."""
     creds = Operator().creds()
     error = _error(NatsSecurity(nats_creds_file=creds))
-    assert str(error) == "NATS_CREDS_FILE: can't read the file that it names: File name too long"
+    assert (
+        str(error)
+        == "NATS_CREDS_FILE: can't read the file that the setting names: File name too long"
+    )
 
 
 def _encrypt(path):
