@@ -1,6 +1,6 @@
 """Link each event to the previous event of its collection, for consumers to detect loss.
 
-Gaps in a stream's sequence numbers are normal: every marker replaces its predecessor, and
+Gaps in a stream's sequence numbers are normal: superseded markers are removed, and different
 collections are interleaved. So a consumer can't tell from the numbers whether a purge or a limit
 has removed an event that it hasn't read. Links make that detectable: each event says where the
 previous event is, and the marker says where the last event is.

@@ -90,7 +90,7 @@ def decide(known: KnownPositions, lost: Lost) -> Decision:
 
 _AFTER_A_LOSS = (
     "the events in between are lost: `mnc check` shows the oplog window, and "
-    "docs/deployment.md explains how to continue from now"
+    "docs/migration.md explains how to continue from now"
 )
 
 
@@ -115,7 +115,7 @@ def _keep(own: ResumeToken, start: ResumeToken, event: ResumeToken | None, lost:
             f"connector's newest token is from {_time(start)}",
             remedy="if you have already run this command with --apply, nothing is left to do; if "
             "`mnc serve` was started before it, the events in between are missing in the stream: "
-            "see docs/deployment.md",
+            "see docs/migration.md",
         )
     return Decision("keep", f"mnc already has a position, at {_time(own)}")
 

@@ -152,5 +152,5 @@ def test_migrate_changes_nothing_if_mongodb_cannot_resume_from_the_old_positions
     with failing(deployment.client, "aggregate", code=_HISTORY_LOST, **change_streams):
         migrated = migrate(deployment, "--apply")
     assert (migrated.code, verbs(migrated)) == (2, ["refuse"] * 3)
-    assert "docs/deployment.md" in migrated.decisions["quiet"][2]
+    assert "docs/migration.md" in migrated.decisions["quiet"][2]
     assert state(deployment) == before
