@@ -1,4 +1,4 @@
-"""JSON encoding and decoding. This is the only module that imports msgspec."""
+"""JSON encoding and decoding. No other module uses msgspec for that."""
 
 import math
 from collections.abc import Callable

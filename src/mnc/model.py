@@ -8,6 +8,8 @@ from dataclasses import dataclass
 from hashlib import sha256
 from typing import Final, Literal, NamedTuple, NewType, Self, get_args
 
+from msgspec import Struct, structs
+
 from mnc.errors import MncError
 from mnc.raft import NodeId
 from mnc.resume_token import CUT, TOKEN_LIMIT, ClusterTime, ResumeToken
@@ -267,8 +269,11 @@ def _end(since: ResumeToken) -> ResumeToken:
     return ResumeToken(f"{since.data}T{CUT}")
 
 
-class EncodedEvent(NamedTuple):
-    """A change event that is ready to publish."""
+class EncodedEvent(Struct, frozen=True):
+    """A change event that is ready to publish.
+
+    Each stage loops over all events, and reads a Struct's fields faster than a NamedTuple's.
+    """
 
     token: ResumeToken
     operation: StoredOperation
@@ -293,6 +298,10 @@ class EncodedEvent(NamedTuple):
         """The event's size in the byte budget."""
         texts_bytes = len(self.payload) + len(self.short_payload) + len(self.headers)
         return texts_bytes + EVENT_OVERHEAD_BYTES
+
+    def replace(self, **changes: object) -> Self:
+        """Return a copy with other values for these fields."""
+        return structs.replace(self, **changes)
 
 
 def held_bytes(events: Sequence[EncodedEvent]) -> int:

@@ -13,7 +13,7 @@ def _event(number, *, stream, collection, type_bits):
     resume_token = {"_data": encoded.token.data}
     if type_bits is not None:
         resume_token["_typeBits"] = {"$binary": {"base64": "gsAe", "subType": "00"}}
-    return encoded._replace(
+    return encoded.replace(
         token=ResumeToken(encoded.token.data, type_bits),
         subject=f"{stream}.{collection}.insert.{number}",
         message_id=f"{encoded.message_id}-{collection}",  # unique across collections

@@ -20,7 +20,7 @@ def _events_of(harness, *numbers, tenant, collection="users"):
     """Return a batch whose subjects are those of `_BY_TENANT`."""
     batch = batch_of(harness, *numbers, collection=collection)
     events = [
-        event._replace(
+        event.replace(
             subject=f"{harness.name}.{tenant}.{collection}.{number}",
             payload=to_json({**from_json(event.payload), "ns": {"db": "shop", "coll": collection}}),
         )
@@ -179,7 +179,7 @@ async def test_another_collections_drop_database_event_does_not_move_the_positio
     fence = await port.publish(_events_of(jetstream, 1, tenant="acme"))
     dropped = _events_of(jetstream, 5, tenant="users", collection="orders")
     payload = {**from_json(dropped.events[0].payload), "ns": {"db": "shop"}}
-    event = dropped.events[0]._replace(
+    event = dropped.events[0].replace(
         payload=to_json(payload), message_id=f"{dropped.events[0].token.data}:orders"
     )
     await port.publish(replace(dropped, events=[event]))

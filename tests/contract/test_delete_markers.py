@@ -123,7 +123,7 @@ async def test_an_expired_large_payload_is_reported_as_not_found_and_can_be_stor
     await bucket.amend({"allow_msg_ttl": True, **_EXPIRING})
     await _wait_for_markers(bucket, 2)
     (event,) = batch_of(jetstream, 1).events
-    referring = with_reference(event._replace(short_payload=b'{"a":1}'), reference)
+    referring = with_reference(event.replace(short_payload=b'{"a":1}'), reference)
 
     async def consume():
         client = await nats.connect(jetstream.url)

@@ -56,7 +56,7 @@ async def test_a_publisher_avoids_atomic_batches_by_sending_large_events_a_few_a
 
 
 def _padded(events, *, to_bytes):
-    return [event._replace(payload=event.payload.ljust(to_bytes)) for event in events]
+    return [event.replace(payload=event.payload.ljust(to_bytes)) for event in events]
 
 
 async def test_a_chain_of_messages_is_stored_up_to_the_first_rejected_event(jetstream):
@@ -79,7 +79,7 @@ async def test_a_rejected_event_leaves_no_gap_in_a_chain_of_messages(jetstream):
     first, second, third = batch.events
     with pytest.raises(PartialWriteError):
         await port.publish(
-            replace(batch, events=(first, second._replace(subject=first.subject), third))
+            replace(batch, events=(first, second.replace(subject=first.subject), third))
         )
     assert await numbers_of(jetstream) == [1]
 

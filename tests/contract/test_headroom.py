@@ -65,7 +65,7 @@ async def test_a_batch_that_would_nearly_fill_the_account_is_not_sent_atomically
     """Storage usage is only polled, so mnc must add the size of the batches that it sends."""
     harness = await limited("9MB")  # 1 MB more than the reserve
     batch = batch_of(harness, 1, 2, 3)
-    events = [it._replace(payload=it.payload.ljust(500_000)) for it in batch.events]
+    events = [it.replace(payload=it.payload.ljust(500_000)) for it in batch.events]
     await harness.port.publish(replace(batch, events=events))
     assert ["Nats-Batch-Id" in it for it in await _headers(harness)] == [False] * 4
 
@@ -109,7 +109,7 @@ async def test_publishing_stops_at_the_first_event_that_exceeds_the_accounts_sto
     harness = await limited("100KB")
     fence = await harness.port.publish(mark_of(reached_at(0, 0)))
     batch = batch_of(harness, 1, 2, 3, fence=fence)
-    batch.events[1] = batch.events[1]._replace(payload=b"x" * 200_000)
+    batch.events[1] = batch.events[1].replace(payload=b"x" * 200_000)
     with pytest.raises(PartialWriteError):
         await harness.port.publish(batch)
     assert numbered(await harness.port.recheck_position("users")) == (1, fence)

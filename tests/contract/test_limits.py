@@ -26,7 +26,7 @@ _BATCHES_OF_50 = "jetstream: {limits: {batch: {max_msgs: 50}}}"
 def _large(harness, size=200_000):
     batch = batch_of(harness, 1)
     (event,) = batch.events
-    return replace(batch, events=[event._replace(payload=b"." * size)])
+    return replace(batch, events=[event.replace(payload=b"." * size)])
 
 
 async def test_batches_shrink_to_fit_the_servers_batch_size_limit(

@@ -41,7 +41,7 @@ async def test_each_event_links_to_the_previous_event_of_its_collection_even_aft
     await port.publish(batch_of(jetstream, 1, collection="orders"))
     fence = await port.publish(mark_of(reached_at(2, fence)))
     large = batch_of(jetstream, 3, 4, 5, fence=fence)  # it is sent as an atomic batch
-    padded = [event._replace(payload=event.payload.ljust(400_000)) for event in large.events]
+    padded = [event.replace(payload=event.payload.ljust(400_000)) for event in large.events]
     await port.publish(replace(large, events=padded))
     await jetstream.ask("STREAM.MSG.DELETE", {"seq": 10})
     restarted = await connect(jetstream.url, jetstream.name)
@@ -118,7 +118,7 @@ async def test_the_payload_size_check_leaves_room_for_a_long_previous_event_head
 
     def padded(size):
         return [
-            event._replace(subject=f"cs.{words}.users.1", payload=event.payload.ljust(size))
+            event.replace(subject=f"cs.{words}.users.1", payload=event.payload.ljust(size))
             for event in batch.events
         ]
 

@@ -151,7 +151,7 @@ async def test_a_collection_at_the_per_subject_limit_does_not_stop_others_in_a_s
     full = f"{in_memory.name}.c7.insert.1"
 
     def change(event):
-        return event._replace(subject=full) if ".c7." in event.subject else event
+        return event.replace(subject=full) if ".c7." in event.subject else event
 
     assert await lanes.publish(2, change=change) == {}
     for number in (3, 4, 5):

@@ -156,7 +156,7 @@ async def test_a_batch_that_exceeds_the_streams_message_limit_is_rejected_entire
 async def test_a_batch_that_contains_an_oversized_payload_is_rejected_entirely(harness):
     """Not even the events before the oversized one are stored."""
     batch = batch_of(harness, 1, 2)
-    too_large = batch.events[1]._replace(payload=b"." * (_BROKER_MAX_PAYLOAD_BYTES + 1))
+    too_large = batch.events[1].replace(payload=b"." * (_BROKER_MAX_PAYLOAD_BYTES + 1))
     with pytest.raises(PayloadTooLargeError):
         await harness.port.publish(replace(batch, events=[batch.events[0], too_large]))
     assert await harness.stored() == []

@@ -191,7 +191,7 @@ async def sequential(unready):
 async def test_the_sequential_writer_stores_events_in_order(unready, sequential):
     """The order also holds for events of the same document, which share a subject."""
     first = batch_of(unready, 1, 2, 3)
-    same_subject = [event._replace(subject=first.events[0].subject) for event in first.events]
+    same_subject = [event.replace(subject=first.events[0].subject) for event in first.events]
     assert await sequential.publish(replace(first, events=same_subject)) == 3
     assert await sequential.publish(batch_of(unready, *range(4, 41), fence=3)) == 40
     sent = batch_of(unready, *range(1, 41)).events
@@ -256,7 +256,7 @@ async def test_a_damaged_last_event_raises_an_error_with_its_sequence_number(old
     """The message id shows that mnc published the event, so ignoring it could duplicate it."""
     await old.port.ensure()
     (event,) = (batch := batch_of(old, 1)).events
-    damaged = event._replace(payload=b"{}", message_id=event.token.data)
+    damaged = event.replace(payload=b"{}", message_id=event.token.data)
     await old.port.publish(replace(batch, events=[damaged]))
     with pytest.raises(NatsRefusedError, match=f"message 1 of stream {old.name} "):
         await old.port.read_position("users")

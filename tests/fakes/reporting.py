@@ -37,7 +37,7 @@ class _Lane:
 
     def publish(self, *, lag_s=0):
         self.telemetry.captured(1)
-        self.telemetry.published([_EVENT._replace(committed_at_s=time.time() - lag_s)], ack_s=0.01)
+        self.telemetry.published([_EVENT.replace(committed_at_s=time.time() - lag_s)], ack_s=0.01)
 
     def publish_dead_letter(self):
         self.telemetry.recovered([dead_letter(_EVENT, PayloadTooLargeError("large"), subject="")])

@@ -32,6 +32,6 @@ def dead_letter(event: EncodedEvent, error: MncError, *, subject: str) -> Encode
         (ERROR_HEADER, message[:_ERROR_LIMIT_CHARS]),
         (SUBJECT_HEADER, event.subject),
     )
-    return event._replace(
+    return event.replace(
         subject=subject, headers=event.headers + encode_headers(reasons), dead_letter=error
     )

@@ -34,7 +34,7 @@ def with_reference(event: EncodedEvent, reference: PayloadReference) -> EncodedE
     # A short payload is a JSON object with at least one field.
     payload = b'%b,"payload":%b}' % (event.short_payload[:-1], to_json(asdict(reference)))
     headers = event.headers + encode_headers([(PAYLOAD_HEADER, _IN_OBJECT_STORE)])
-    return event._replace(payload=payload, short_payload=b"", headers=headers)
+    return event.replace(payload=payload, short_payload=b"", headers=headers)
 
 
 def read_reference(headers: Mapping[str, str], payload: bytes) -> PayloadReference | None:

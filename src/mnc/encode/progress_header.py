@@ -43,4 +43,4 @@ def _line(name: str, fields: object) -> str:
 def with_progress(event: EncodedEvent, snapshot: Snapshot) -> EncodedEvent:
     """Return `event` carrying `snapshot`, which is the progress once the event is stored."""
     headers = event.headers + progress_line(SNAPSHOT_HEADER, snapshot)
-    return event._replace(headers=headers, backfill=snapshot)
+    return event.replace(headers=headers, backfill=snapshot)

@@ -32,17 +32,19 @@ def rewound(events: Sequence[EncodedEvent], rewind: Rewind) -> list[EncodedEvent
     tokens = backfill_tokens(since, first, [event.token.data for event in events])
     messages = []
     for count, event in enumerate(events, first):
-        # Unpacking and `tuple.__new__` take a fifth of the time of `_replace`.
-        replayed, operation, subject, old_id, payload, at_s, short, headers, error, snapshot = event
-        if snapshot is not None:
+        if event.backfill is not None:
             messages.append(_beginning_snapshot(event, Snapshot(rewind.end)))
             continue
         token = ResumeToken(tokens[count - first])
-        new_id = rewound_message_id(old_id, token)
-        headers = f"{headers}{before}{count}{between}{replayed.data}{after}"
-        progress = tuple.__new__(Rewind, (since, replayed, count, request))
-        fields = token, operation, subject, new_id, payload, at_s, short, headers, error, progress
-        messages.append(tuple.__new__(EncodedEvent, fields))
+        messages.append(
+            event.replace(
+                token=token,
+                message_id=rewound_message_id(event.message_id, token),
+                headers=f"{event.headers}{before}{count}{between}{event.token.data}{after}",
+                # `tuple.__new__` takes a fifth of the time of `_replace`.
+                backfill=tuple.__new__(Rewind, (since, event.token, count, request)),
+            )
+        )
     return messages
 
 
@@ -50,7 +52,7 @@ def _beginning_snapshot(event: EncodedEvent, snapshot: Snapshot) -> EncodedEvent
     """Return `event` so that it begins `snapshot`, instead of the snapshot it originally began."""
     headers = decode_headers(event.headers)
     headers.pop(SNAPSHOT_HEADER, None)
-    return event._replace(
+    return event.replace(
         token=snapshot.token,
         message_id=rewound_message_id(event.message_id, snapshot.token),
         headers=encode_headers(headers.items()) + progress_line(REWIND_HEADER, snapshot),

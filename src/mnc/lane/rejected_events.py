@@ -63,7 +63,7 @@ class Remedies:
             reference = await self.payloads.put(event.message_id, event.payload, key=key)
             return with_reference(event, reference)
         if is_too_large:
-            event = event._replace(payload=event.short_payload, short_payload=b"")
+            event = event.replace(payload=event.short_payload, short_payload=b"")
         if event.dead_letter is not None:
             return event
         return dead_letter(event, error, subject=self.dead_letters)

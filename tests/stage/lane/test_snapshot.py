@@ -304,7 +304,7 @@ async def test_a_rename_during_a_snapshot_restarts_the_snapshot():
     lane = world.lane(await world.acquire(snapshot_first=True))
     token = world.source.write("users")
     begun = Snapshot(since=token)
-    renamed = events(1, 1)[0]._replace(token=token, message_id=token.data, backfill=begun)
+    renamed = events(1, 1)[0].replace(token=token, message_id=token.data, backfill=begun)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(lane.run)
         await trio.sleep(0.005)
@@ -410,7 +410,7 @@ async def test_a_snapshot_starts_after_any_delayed_event_of_the_previous_owner(a
     world = await make_world()
     first = await world.acquire()
     committed = world.source.write("users")
-    late = events(1, 1)[0]._replace(token=committed, message_id=committed.data)
+    late = events(1, 1)[0].replace(token=committed, message_id=committed.data)
     world.stream.publish_faults = Script(broken_after(1, seconds=after_ms / 1000))
 
     async def send():

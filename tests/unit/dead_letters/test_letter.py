@@ -57,7 +57,7 @@ def test_the_dead_letter_of_an_oversized_event_identifies_its_document(operation
     event = Encoder(stream="cs", write=write, has_cloud_event_headers=form != "event").encode(
         _change(operation, text="x" * 5000, fullDocumentBeforeChange={}), "users"
     )
-    message = _refused(event._replace(payload=event.short_payload))
+    message = _refused(event.replace(payload=event.short_payload))
     if message.payload:  # with NATS_PAYLOAD=document, a delete has no payload
         assert document_of(message, _READ_ALL) == ("users", _ID)
     assert document_of(message, _READ) == ("users", _ID)

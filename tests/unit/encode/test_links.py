@@ -10,7 +10,7 @@ from mnc.errors import NatsRefusedError
 def _events(kinds):
     """Return an event for each `e`, and a dead letter for each `d`."""
     errors = {"e": None, "d": NatsRefusedError("refused")}
-    return [event(n)._replace(dead_letter=errors[kind]) for n, kind in enumerate(kinds, 1)]
+    return [event(n).replace(dead_letter=errors[kind]) for n, kind in enumerate(kinds, 1)]
 
 
 @pytest.mark.parametrize(

@@ -19,7 +19,7 @@ def test_replayed_events_get_a_new_token_a_new_message_id_and_a_progress_header(
     """Events after the end of the rewind are left out."""
     steps = [_REWIND._replace(replayed=token(number), events=6 + number) for number in (2, 3, 4)]
     assert rewound(events(2, 6), _REWIND) == [
-        change._replace(
+        change.replace(
             token=step.token,
             message_id=f"{change.message_id}:{step.token.data}",
             headers=_header(step),
@@ -31,7 +31,7 @@ def test_replayed_events_get_a_new_token_a_new_message_id_and_a_progress_header(
 
 def test_a_replayed_event_that_triggers_a_snapshot_ends_the_rewind():
     """The snapshot must begin after the rewind's position, not at the old event."""
-    rename = with_progress(event(2)._replace(headers="a: b\r\n"), Snapshot(token(2)))
+    rename = with_progress(event(2).replace(headers="a: b\r\n"), Snapshot(token(2)))
     (message,) = rewound([rename], _REWIND)
     assert message.backfill == Snapshot(_REWIND.end)
     assert message.headers == "a: b\r\n" + _header(message.backfill)

@@ -131,7 +131,7 @@ async def test_an_idle_collection_reports_zero_lag_once_it_has_caught_up(
 ):
     """The lag of its last event, which may be a week old, would look like a current problem."""
     lifecycle.enter(Capturing())
-    lane.published([event(1)._replace(committed_at_s=time.time() - 120)], ack_s=0.1)
+    lane.published([event(1).replace(committed_at_s=time.time() - 120)], ack_s=0.1)
     assert lane.status()["lag_s"] == pytest.approx(120, abs=60)
     position = ResumeToken.before(int(time.time()) - (read_s_ago or 0))
     lifecycle.follow(lambda: position)
@@ -146,8 +146,8 @@ async def test_an_idle_collection_reports_zero_lag_once_it_has_caught_up(
 async def test_events_replayed_by_a_rewind_do_not_affect_the_lag(lane, lifecycle):
     """Replayed events are old, and would otherwise trigger the lag alert."""
     lifecycle.enter(Capturing())
-    old = event(1)._replace(committed_at_s=time.time() - 300)
-    lane.published([old._replace(backfill=Rewind(token(9), token(1)))], ack_s=0.1)
+    old = event(1).replace(committed_at_s=time.time() - 300)
+    lane.published([old.replace(backfill=Rewind(token(9), token(1)))], ack_s=0.1)
     assert lane.status()["lag_s"] is None
     lane.published([old], ack_s=0.1)
     assert lane.status()["lag_s"] == pytest.approx(300, abs=60)
@@ -442,7 +442,7 @@ def test_recent_event_counts_expire_after_five_minutes():
 @virtual_time
 async def test_lag_grows_while_a_collection_is_paused_or_restarting(lane, lifecycle, state):
     """Reporting the latency of the last event would make the collection look healthy."""
-    lane.published([event(1)._replace(committed_at_s=time.time())], ack_s=0.1)
+    lane.published([event(1).replace(committed_at_s=time.time())], ack_s=0.1)
     lifecycle.stays_at(ResumeToken.before(int(time.time()) - 15))
     lifecycle.enter(state)
     assert lane.status()["lag_s"] >= 15

@@ -215,7 +215,7 @@ async def test_the_batch_size_limit_grows_on_a_fast_link_and_shrinks_on_a_slow_o
     api = SimpleNamespace(stream="cs", store=store, session=SimpleNamespace(send=store))
     sender = marked_sender(api, chains=True)
     for size, takes_s, limit_mb in [(2**21, 0, 1), (10**6, 0.01, 4), (10**5, 1, 4), (10**6, 1, 1)]:
-        batch = replace(_BATCH, events=[EVENTS[0]._replace(payload=bytes(size))])
+        batch = replace(_BATCH, events=[EVENTS[0].replace(payload=bytes(size))])
         await sender.publish(*with_state(sender, batch))
         assert sender.max_batch_bytes == limit_mb * 2**20, takes_s
 
@@ -233,7 +233,7 @@ async def _sent_by_step(send):
 def test_large_messages_are_encoded_in_small_groups():
     """Encoding copies the data, so a group is limited to half a megabyte or a single message."""
     for size, counts in {600: [512, 488], 100_000: [5, 5, 2], 1_000_000: [1, 1]}.items():
-        events = [EVENTS[0]._replace(payload=b"x" * size)] * sum(counts)
+        events = [EVENTS[0].replace(payload=b"x" * size)] * sum(counts)
         groups = encode_events(events, [""] * len(events))
         assert [b"".join(group).count(b"HPUB ") for group in groups] == counts
 
@@ -241,10 +241,10 @@ def test_large_messages_are_encoded_in_small_groups():
 def test_an_event_has_the_same_wire_format_as_in_nats_py():
     """The bytes match for empty payloads, extra headers, line breaks and non-ASCII text."""
     extra = {"Nats-Batch-Id": "abc", "Nats-Batch-Sequence": "12"}
-    plain, empty = EVENTS[0], EVENTS[0]._replace(payload=b"")
-    dead = plain._replace(headers="Mnc-Error: too large: 3 MB\r\nMnc-Subject: cs.a.b.1\r\n")
-    binary = plain._replace(payload="größer\r\n".encode())
-    non_ascii = plain._replace(subject="änderungen.a.b.1", headers="Mnc-Subject: 変更.a.b.1\r\n")
+    plain, empty = EVENTS[0], EVENTS[0].replace(payload=b"")
+    dead = plain.replace(headers="Mnc-Error: too large: 3 MB\r\nMnc-Subject: cs.a.b.1\r\n")
+    binary = plain.replace(payload="größer\r\n".encode())
+    non_ascii = plain.replace(subject="änderungen.a.b.1", headers="Mnc-Subject: 変更.a.b.1\r\n")
     for event in (plain, empty, dead, binary, non_ascii):
         expected = asyncio.run(
             _as_nats_py(event.subject, event.payload, event_headers(event, extra))
