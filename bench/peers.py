@@ -8,13 +8,15 @@ Java 21 or newer on PATH. Debezium runs with its defaults, and again tuned for l
 throughput.
 
 Each connector gets fresh servers. It first publishes a backlog, and its throughput is divided by
-that of a client that only reads the raw change stream. Then it publishes lone events.
+that of a client that only reads the raw change stream. Then it publishes lone events. Only mnc
+runs beside the consumers of `tests.support.bystanders`, because a worker needs its markers.
 """
 
 from __future__ import annotations
 
 import tempfile
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 from statistics import median
@@ -79,7 +81,7 @@ def main(*, debezium: Path | None, events: int, rounds: int) -> None:
 
 
 def _measure(prepare: _Prepare, events: int) -> Sequence[float]:
-    with fresh_servers() as servers:
+    with fresh_servers() as servers, ExitStack() as cleanup:
         servers.create_stream()
         start, since = prepare(servers), now(servers.database)
         insert(servers.database, [_COLLECTION], events)
@@ -87,6 +89,8 @@ def _measure(prepare: _Prepare, events: int) -> Sequence[float]:
         raw_per_s = median(
             read_raw(servers.database, since, [_COLLECTION], events) for _ in range(_RAW_READS)
         )
+        if prepare is _prepare_mnc:
+            cleanup.enter_context(servers.bystanders(_COLLECTION))
         drained = drain(servers, start, events=events, keeps_running=True)
         lone = Load(per_s=100, seconds=20, warm_up_s=3, first=events)
         latencies_s = measure_connector(servers, _COLLECTION, lone).seconds

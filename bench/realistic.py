@@ -10,7 +10,8 @@ on two cores.
 First, each connector publishes the same backlog. Its throughput is divided by that of a client at
 the same distance that only reads a raw change stream with `updateLookup`. Then each connector
 follows live writes at fixed rates, and a consumer measures the latency from when a write was due.
-Two cores sustain the lower rate. At the higher one, the servers and the writer saturate them.
+If the writer itself is late, the machine is saturated, and the latency says little about mnc.
+mnc's busiest collection also has the consumers of `tests.support.bystanders`.
 
 The versions of mnc alternate, because the speed of a shared core changes by the minute, and the
 tables show the median of the rounds. The Go connector is too slow for more than one round.
@@ -22,6 +23,7 @@ import os
 import tempfile
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
@@ -103,6 +105,12 @@ class _Run:
             return start()
         return start(command=[str(self.peer)], START_AT=f"{since.time}.{since.inc}")
 
+    def bystanders(self, servers: ReplicatedServers) -> AbstractContextManager[None]:
+        """Run consumers beside mnc. The Go connector has none, because a worker needs markers."""
+        if self.peer is not None:
+            return nullcontext()
+        return servers.bystanders(COLLECTIONS[0], stream=self.stream)
+
     @property
     def _settings(self) -> Mapping[str, Any]:
         return {"MONGO_RESUME_TOKENS_COLLECTION": self.checkpoints, **self.environment}
@@ -121,7 +129,7 @@ class _Run:
     "--rate",
     "rates",
     multiple=True,
-    default=(100, 1000),
+    default=(100,),
     type=click.IntRange(min=WRITES_PER_REQUEST),
     show_default=True,
     help="Live events a second. Can be repeated.",
@@ -216,7 +224,8 @@ def _measure_backlog(
         for run in runs:
             click.echo(f"{run.name}: backlog ...", err=True)
             start = partial(run.start, servers, since)
-            drained = drain(servers, start, events=events, stream=run.stream)
+            with run.bystanders(servers):
+                drained = drain(servers, start, events=events, stream=run.stream)
             servers.delete_stream(run.stream)
             raw.append(raw_per_s())
             ratio = drained.per_s / mean(raw[-2:])
@@ -261,12 +270,13 @@ def _measure_live(
         connector.wait_ready()
     else:
         wait_until(lambda: "ready" in connector.said(), timeout_s=60, what="the Go connector")
-    consumer = Child(receive, servers.nats_server.url, f"{run.stream}.>", load.documents)
-    writer = Child(write_on_time, servers.uri, requests, load)
-    start_at = begin_together([consumer, writer])
-    meter, since = servers.cpu_meter(connector), now(servers.database)
-    late_s, received = writer.result(), consumer.result()
-    spent_s = meter.spent_s()
+    with run.bystanders(servers):
+        consumer = Child(receive, servers.nats_server.url, f"{run.stream}.>", load.documents)
+        writer = Child(write_on_time, servers.uri, requests, load)
+        start_at = begin_together([consumer, writer])
+        meter, since = servers.cpu_meter(connector), now(servers.database)
+        late_s, received = writer.result(), consumer.result()
+        spent_s = meter.spent_s()
     connector.kill()
     checkpoints = servers.client.local["oplog.rs"].count_documents(
         {"ts": {"$gt": since}, "ns": f"{servers.database.name}.{run.checkpoints}"}

@@ -80,7 +80,7 @@ def main(*, against: str, rounds: int, events: int, stored: int) -> None:
         print_medians(f"Backlog of {events:,} inserts", _INSERT_COLUMNS, inserts)
         latency = _measure_lone_events(versions, rounds=rounds)
         print_medians("Latency of a lone event", _LONE_COLUMNS, latency)
-        print_steady_state(versions, rates=[200], seconds=8, rounds=rounds, has_bystanders=True)
+        print_steady_state(versions, rates=[200], seconds=8, rounds=rounds)
         bursts = _measure_large_stream(versions, rounds=rounds, stored=stored)
         title = f"{_BURSTS * _BURST_EVENTS:,} inserts into {len(_TENANTS)} collections"
         print_medians(f"{title}, after {stored:,} events", _BURST_COLUMNS, bursts)

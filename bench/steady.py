@@ -1,10 +1,11 @@
 """Measure latency and cores while an application updates single documents, without a backlog.
 
-    python -m bench.steady [--rate 10 --rate 100 --rate 1000] [--against COMMIT] [--rounds 3]
+    python -m bench.steady [--rate 10 --rate 100] [--against COMMIT] [--rounds 3]
 
 This is how a connector spends most of its life. The updates are evenly spaced, and go to 30
 collections in turn, so nearly every event is a batch of its own. Latency counts from when an update
-was due until a consumer has its event; see `bench.open_loop`.
+was due until a consumer has its event; see `bench.open_loop`. The first collection also has the
+consumers of `tests.support.bystanders`.
 """
 
 from __future__ import annotations
@@ -49,7 +50,7 @@ _WARM_UP_S = 3.0
     "rates",
     type=click.IntRange(min=1),
     multiple=True,
-    default=(10, 100, 1000),
+    default=(10, 100),
     show_default=True,
     help="Updates a second. Can be repeated.",
 )
@@ -69,7 +70,6 @@ def print_steady_state(
     rates: Sequence[int],
     seconds: float,
     rounds: int,
-    has_bystanders: bool = False,
 ) -> None:
     """Measure the versions in turn, and print the medians of their rounds."""
     measured = defaultdict[str, list[Sequence[float]]](list)
@@ -77,14 +77,12 @@ def print_steady_state(
         click.echo(f"{rate:,} single updates a second ...", err=True)
         load = Load(per_s=rate, seconds=seconds, warm_up_s=_WARM_UP_S, call_size=1)
         for name in [*versions] * rounds:
-            figures = _measure(versions[name], load, has_bystanders=has_bystanders)
+            figures = _measure(versions[name], load)
             measured[f"{rate:,}/s: {name}"].append(figures)
     print_medians(f"Single updates of {len(_COLLECTIONS)} collections", _COLUMNS, measured)
 
 
-def _measure(
-    environment: Mapping[str, str], load: Load, *, has_bystanders: bool
-) -> Sequence[float]:
+def _measure(environment: Mapping[str, str], load: Load) -> Sequence[float]:
     with fresh_servers() as servers, ExitStack() as cleanup:
         step = len(_COLLECTIONS)
         for first, name in enumerate(_COLLECTIONS):
@@ -93,8 +91,7 @@ def _measure(
         servers.environment = environment
         connector = servers.start(_COLLECTIONS)
         connector.wait_ready()
-        if has_bystanders:
-            cleanup.enter_context(servers.bystanders(_COLLECTIONS[0]))
+        cleanup.enter_context(servers.bystanders(_COLLECTIONS[0]))
         consumer = Child(consume, servers.nats_server.url, f"{STREAM}.>", load)
         writer = Child(_update, servers.uri, load)
         start_at = begin_together([consumer, writer])
