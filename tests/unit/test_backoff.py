@@ -30,13 +30,20 @@ from mnc.errors import (
     ],
 )
 def test_the_restart_delay_depends_on_the_type_of_error(error, first_s, last_s):
-    """Outages back off, a full stream is retried slowly, and lost oplog history isn't retried."""
+    """A failed lane restarts with backoff after an outage, or after a long wait for a full stream.
+
+    The lane isn't restarted if its position has left the oplog.
+    """
     delays_s = [restart_delay_s(error, attempt=n, rng=Highest()) for n in (1, 1000)]
     assert delays_s == [first_s, last_s]
 
 
 def test_a_lost_position_is_retried_if_the_settings_allow_skipping_changes():
-    """MONGO_ON_HISTORY_LOST=now allows the restart, but not for a position in the future."""
+    """With MONGO_ON_HISTORY_LOST=now, a lane whose position has left the oplog is restarted.
+
+    A lane whose position is later than MongoDB's current time stays stopped, even with that
+    setting.
+    """
     asked = {"attempt": 1, "rng": Highest(), "lost_history": "now"}
     assert restart_delay_s(PositionLostError("rolled over"), **asked) == 0.1
     assert restart_delay_s(ForeignPositionError("in the future"), **asked) is None
@@ -47,5 +54,9 @@ def test_a_lost_position_is_retried_if_the_settings_allow_skipping_changes():
     [(3, 3.9, 4), (3, 4.1, 1), (99, 59, 100), (99, 60, 1)],
 )
 def test_the_failure_count_resets_after_a_healthy_run(previous, ran_s, attempt):
-    """A run is healthy after a minute or ten times the previous backoff, whichever is shorter."""
+    """A lane's restart delay grows with its number of consecutive failures.
+
+    That number resets once the lane has run for a minute, or for ten times its previous restart
+    delay if that is shorter.
+    """
     assert count_failures(FenceLostError("rival"), previous=previous, ran_s=ran_s) == attempt

@@ -42,14 +42,21 @@ def test_percentiles_use_the_nearest_rank_method():
 
 
 def test_the_growth_ratio_of_bytes_read_ignores_differences_within_one_storage_block():
-    """A benchmark reads more if the stream's last block is full, which isn't real growth."""
+    """A benchmark compares how many bytes nats-server reads for a small and for a large stream.
+
+    JetStream reads whole storage blocks of several megabytes, so 100 KB versus 8 MB may only
+    reflect how full the last block is. Such a difference gives a ratio of 1.
+    """
     assert ratio(100_000, 8_000_000) == 1
     assert ratio(100_000, 40_000_000) > 2
     assert ratio(200_000_000, 2_000_000_000) == 10
 
 
 def test_latency_is_measured_from_the_scheduled_write_time():
-    """A late writer can't hide latency. Warm-up is excluded, and a missing document is an error."""
+    """Benchmarks measure from when a write was due, so a delayed load generator hides no latency.
+
+    Writes during the warm-up are excluded, and a document that never arrives is an error.
+    """
     load = Load(per_s=2, seconds=1, warm_up_s=1, first=70)
     seen = [(70, 100.9), (71, 101.0), (72, 101.2), (73, 102.25)]
     assert load.latencies_s(seen, 100) == pytest.approx([0.2, 0.75])
@@ -58,7 +65,7 @@ def test_latency_is_measured_from_the_scheduled_write_time():
 
 
 def test_the_speedup_of_a_cluster_is_limited_by_its_busiest_instance():
-    """The speedup is the total work divided by the work of the busiest instance."""
+    """The benchmark's speedup is the cluster's total work divided by the busiest instance's."""
     owners = {"a": "x", "b": "x", "c": "y"}
     assert speed_up(owners, {"a": 1, "b": 1, "c": 2}) == pytest.approx(2)
     assert speed_up(owners, {"a": 2, "b": 1, "c": 1}) == pytest.approx(4 / 3)
@@ -80,7 +87,11 @@ def test_the_realistic_workload_has_the_documented_mix_of_writes():
 
 
 def test_every_update_and_delete_of_the_realistic_workload_targets_an_existing_document():
-    """A write that matches nothing emits no event. To keep order, each document has one thread."""
+    """A benchmark write that matched no document would produce no change event.
+
+    All writes to one document are given to the same thread, so an update can't run before the
+    insert or after the delete.
+    """
     workload = Workload()
     threads = {it.document: it.number % THREADS for it in workload.existing}
     for index, request in enumerate(workload.requests(10_000)):

@@ -10,7 +10,11 @@ _USERS, _ORDERS, _MOVIES = map(ns, ["users", "orders", "movies"])
 
 
 def test_each_polling_job_sees_each_collection_state_change_once():
-    """A job's first poll returns all collections. A closed collection is returned as None."""
+    """Background jobs each poll for the lanes whose state has changed since that job's last poll.
+
+    A job's first poll returns all lanes, and one job's poll doesn't hide a change from another job.
+    A lane that has been removed is returned as None.
+    """
     lanes = Lifecycles()
     users, orders = lanes.open(_USERS), lanes.open(_ORDERS)
     assert lanes.changes("notices") == lanes.changes("kv") == {_USERS: users, _ORDERS: orders}
@@ -24,7 +28,11 @@ def test_each_polling_job_sees_each_collection_state_change_once():
 
 
 def test_polling_jobs_are_notified_of_a_collection_start_or_drop_but_not_of_an_insert():
-    """The key-value job checks its bucket after a start, and reconciles it after a drop."""
+    """Background jobs poll for lanes that have changed, and an ordinary event isn't such a change.
+
+    The poll does return a lane that has started or has published a drop, because the job that
+    mirrors the collection into a key-value bucket must then check the bucket.
+    """
     lanes = Lifecycles()
     users = lanes.open(_USERS)
     users.enter(Capturing())

@@ -32,6 +32,7 @@ def look_up(monkeypatch):
 
 
 def test_a_new_dns_address_is_used_at_once_and_reused_when_dns_times_out(look_up):
+    """Every lookup queries DNS, and the most recent answer is only a fallback for a timeout."""
     assert look_up("127.0.0.1") == "127.0.0.1"
     assert look_up("127.0.0.2") == "127.0.0.2"
     assert look_up() == "127.0.0.2"

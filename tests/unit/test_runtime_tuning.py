@@ -114,9 +114,10 @@ ended.set()
 
 @pytest.mark.slow
 def test_a_shorter_switch_interval_makes_a_busy_thread_yield_the_gil_sooner():
-    """The busy thread does less than half the usual work before the main thread runs again.
+    """`mnc` lowers Python's thread switch interval, so a busy thread delays the event loop less.
 
-    The test counts steps, because timings depend on the machine's load.
+    The busy thread then does less than half as much work before the main thread runs again. The
+    test counts loop iterations, because timings depend on the machine's load.
     """
 
     def steps(how):
@@ -142,7 +143,11 @@ def _is_seen(found):
 
 
 def test_objects_created_in_bulk_while_gc_is_paused_are_frozen():
-    """The garbage collector skips frozen objects, but collects later objects as usual."""
+    """`mnc` pauses garbage collection to decode a large document, and then calls `gc.freeze()`.
+
+    Later garbage collections don't spend time scanning the many decoded objects, but still free
+    newer garbage.
+    """
     with collector_paused():
         hidden = _many()
     gone = weakref.ref(_Link())
@@ -152,7 +157,11 @@ def test_objects_created_in_bulk_while_gc_is_paused_are_frozen():
 
 
 def test_frozen_objects_are_eventually_garbage_collected(monkeypatch):
-    """The first `collector_paused()` after a minute also frees cycles among frozen objects."""
+    """After decoding a large document, mnc exempts all objects from GC with `gc.freeze()`.
+
+    Reference cycles among those objects would leak. So at most once a minute, the next such
+    decoding first unfreezes them and runs a full garbage collection.
+    """
     link = _Link()
     gone = weakref.ref(link)
     with collector_paused():

@@ -22,7 +22,11 @@ def _raised(error, *, cause=None):
 
 
 def test_error_isolation_captures_an_expected_error_unchanged():
-    """`isolated()` also unwraps the error from nested exception groups."""
+    """`isolated()` catches and stores a block's exception, so that other tasks keep running.
+
+    One of mnc's own errors, such as an outage, is stored as it is, even if it was raised inside
+    nested exception groups.
+    """
     for error in (_AWAY, ExceptionGroup("", [ExceptionGroup("", [_AWAY])])):
         with isolated() as outcome:
             raise error
@@ -61,7 +65,11 @@ def test_an_unexpected_error_takes_precedence_in_an_exception_group():
 
 @pytest.mark.parametrize("error", [KeyboardInterrupt(), SystemExit(3)])
 def test_error_isolation_lets_keyboard_interrupt_and_system_exit_propagate(error):
-    """`isolated()` re-raises both exceptions, even from a group with an ordinary error."""
+    """`isolated()` catches and stores a block's errors, but must not keep the process from exiting.
+
+    KeyboardInterrupt and SystemExit are re-raised, even from a group that also has an ordinary
+    error.
+    """
     with pytest.raises(type(error)), isolated():
         raise error
     with pytest.raises(BaseExceptionGroup) as caught, isolated() as outcome:
@@ -71,9 +79,10 @@ def test_error_isolation_lets_keyboard_interrupt_and_system_exit_propagate(error
 
 
 async def test_error_isolation_lets_cancellation_propagate():
-    """If a task fails during cancellation, `isolated()` records the error and re-raises Cancelled.
+    """`isolated()` catches and stores a block's errors, but must not swallow trio's Cancelled.
 
-    The code after the block doesn't run.
+    If a task fails while the block is being cancelled, the error is stored, and the code after the
+    block doesn't run.
     """
     goes_on = False
     with trio.CancelScope() as scope:

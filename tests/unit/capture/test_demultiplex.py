@@ -48,7 +48,10 @@ def _split(changes, frontiers):
 
 
 def test_a_rename_event_goes_to_both_the_old_and_the_new_collection():
-    """Each of the two collections gets the event if it is watched and hasn't received it yet."""
+    """Renaming `a` to `b` produces one change event, which concerns the lanes of both collections.
+
+    Each collection gets the event if it is watched and hasn't received the event yet.
+    """
     change = {**_change(1, "a", "rename"), "to": {"db": "test", "coll": "b"}}
     assert _split([change], {"a": 0, "b": 0, "c": 0}) == {"a": [1], "b": [1]}
     assert _split([change], {"b": 0}) == {"b": [1]}
@@ -97,7 +100,10 @@ def test_events_are_routed_by_database_and_collection_name():
 
 
 def test_missing_full_documents_are_counted_per_collection():
-    """Events that were already delivered aren't counted again."""
+    """Events in which MongoDB sent `fullDocument: null` are counted for their own collection.
+
+    An event that the collection's lane has already received isn't counted again.
+    """
     changes = [{**_change(n, "a", "update"), "fullDocument": None} for n in (1, 2, 3)]
     found = _demultiplex([*changes, _change(4, "b")], {"a": 1, "b": 0})
     assert found["a"].defects == {Defect("fullDocument", "missing"): 2}
@@ -109,7 +115,11 @@ def test_missing_full_documents_are_counted_per_collection():
     st.dictionaries(st.sampled_from("abc"), st.integers(0, 20)),
 )
 def test_each_collection_gets_its_new_events_once_and_in_order(writes, frontiers):
-    """Random replies also contain unwatched and already delivered events, which are skipped."""
+    """The events of a shared change stream are split by collection, and keep their order.
+
+    The random input also has events that must be skipped: those of unwatched collections or
+    operations, and those that a collection's lane has already received.
+    """
     changes = [
         _change(number, name, operation) for number, (name, operation) in enumerate(writes, 1)
     ]
@@ -128,13 +138,19 @@ def test_each_collection_gets_its_new_events_once_and_in_order(writes, frontiers
 
 @given(st.integers(1, MAX_BATCH_SIZE))
 def test_an_empty_reply_leaves_the_batch_size_unchanged(current):
-    """A reply without events gives no information about the size of events."""
+    """`mnc` chooses the change stream's next `batchSize` from the size of the last reply's events.
+
+    An empty reply from MongoDB gives no information about that size.
+    """
     assert next_batch_size(current, events=0, size_bytes=200) == current
 
 
 @given(st.integers(1, 2 * MAX_REPLY_BYTES))
 def test_the_batch_size_converges_to_the_target(event_bytes):
-    """With events of equal size, replies reach the target size within a few rounds."""
+    """`mnc` adjusts the change stream's `batchSize` to get replies of a target size in bytes.
+
+    If all events are equally large, the batch size settles within ten replies.
+    """
     size = FIRST_BATCH_SIZE
     for _ in range(10):
         size = next_batch_size(size, events=size, size_bytes=size * event_bytes)
@@ -146,7 +162,10 @@ def test_the_batch_size_converges_to_the_target(event_bytes):
 
 
 def test_drops_that_are_not_published_are_counted():
-    """If `drop` isn't a watched operation, each distinct new drop event is counted once."""
+    """If `drop` isn't a watched operation, mnc counts collection drops so that it can warn of them.
+
+    Consumers never see such a drop. A drop event that is read twice is counted only once.
+    """
     changes = [
         _change(1, "users", "drop"),
         _change(2, "users"),
@@ -181,7 +200,10 @@ def test_a_null_pre_or_post_image_is_reported_as_missing(fields, expected):
 
 
 def test_a_field_omitted_from_an_oversized_event_is_reported_as_too_large():
-    """The driver lists the omitted fields in the event's `truncated` field."""
+    """If an event is too large to read whole, mnc omits fields such as `fullDocument`.
+
+    The event lists those fields under `truncated`, and each is reported with the cause `too_large`.
+    """
     change = {"operationType": "update", "truncated": ["fullDocument", "updateDescription"]}
     assert list(find_defects(change)) == [
         Defect("fullDocument", "too_large"),
@@ -190,7 +212,11 @@ def test_a_field_omitted_from_an_oversized_event_is_reported_as_too_large():
 
 
 def test_decoding_defects_are_reported_without_changing_the_event():
-    """An event can carry flags such as invalid UTF-8, and still compare equal to the original."""
+    """A defect is a flaw that was found while decoding an event's BSON, such as invalid UTF-8.
+
+    Defects are attached to the event for later reporting, but don't add or change any of its
+    fields.
+    """
     change = {"operationType": "update", "fullDocument": None}
     defective = with_defects(change, {"not_utf8", "repeated_field"})
     assert defective == change
@@ -203,7 +229,10 @@ def test_decoding_defects_are_reported_without_changing_the_event():
 
 
 def test_merging_the_parts_of_an_event_keeps_their_decoding_defects():
-    """A large event is read field by field, and any part may have a defect such as bad UTF-8."""
+    """`mnc` reads a very large change event in several parts, and then merges the parts.
+
+    If decoding any part found a flaw such as invalid UTF-8, the merged event must still report it.
+    """
     event = merge_fields(with_defects({"a": 1}, {"not_utf8"}), {"b": 2})
     event = merge_fields(event, with_defects({"c": 3}, {"repeated_field"}))
     assert event == {"a": 1, "b": 2, "c": 3}

@@ -34,7 +34,11 @@ def _hello(*, last, majority):
 async def test_majority_commit_lag_is_reported_only_if_a_second_sample_confirms_it(
     later, lag_s, autojump_clock
 ):
-    """The first write after an idle period briefly makes the majority commit point look old."""
+    """`mnc check` measures how far MongoDB's majority commit point is behind the latest write.
+
+    Just after the first write of an idle replica set, the commit point is still at the previous,
+    much older write. A single sample would mistake that gap for replication lag.
+    """
     first = _hello(last=120, majority=101)
 
     async def ask_again():

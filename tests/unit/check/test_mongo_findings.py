@@ -179,9 +179,11 @@ def _settings(*collections, **others):
 def test_the_number_of_change_streams_is_estimated_from_the_settings(
     *, collections, found, others, at_rest, at_most
 ):
-    """Each instance needs one change stream per database and set of capture options.
+    """`mnc check` estimates the usual and the maximum number of change streams that mnc opens.
 
-    Slow collections may need additional change streams, and globs need one for discovery.
+    An instance needs one per database and combination of capture settings, and globs need one more
+    to find new collections. The maximum allows for slow collections that move to separate change
+    streams.
     """
     settings = _settings(*collections, **others)
     needs = change_stream_needs(
@@ -191,7 +193,11 @@ def test_the_number_of_change_streams_is_estimated_from_the_settings(
 
 
 def test_change_streams_are_counted_for_globs_that_match_no_collection_yet():
-    """`mnc check` can then test such a change stream before its first collection exists."""
+    """`mnc check` lists the change streams that mnc will need, in order to try opening them.
+
+    Here `log_*` has its own capture settings and so needs its own change stream, which is listed
+    although no `log_*` collection exists yet.
+    """
     section = {"match": ["log_*"], "mongo_full_document": "off"}
     settings = _settings("*", collections=[section])
     needs = change_stream_needs(settings, [settings.namespace_of("users")])

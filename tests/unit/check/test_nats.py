@@ -26,12 +26,19 @@ from mnc.nats.config.stream_config import lacking
     ],
 )
 def test_subjects_without_publish_permission_are_listed(publish, denied):
-    """If a deny rule covers only part of a required subject, only that part is listed."""
+    """`mnc check` compares the NATS user's permissions with the subjects that mnc publishes to.
+
+    If a deny rule covers only part of a wildcard subject, only that part is listed: for example,
+    `cs.users.delete.*` out of `cs.users.*.*`.
+    """
     assert denied_subjects(publish, ["cs.users.*.*", "cs_position.users"]) == denied
 
 
 def test_subjects_and_flags_missing_from_a_stream_are_listed():
-    """`mnc serve` would add these subjects and flags to the stream's configuration."""
+    """`mnc check` lists what `mnc serve` would add to the configuration of an existing stream.
+
+    Examples are the subject `cs_position.*` and the flag `allow_atomic`.
+    """
     config = {"name": "cs", "subjects": ["cs.>"], "allow_rollup_hdrs": True, "allow_atomic": False}
     assert set(lacking(config_with(**config), StreamSubjects("cs").stored)) == {
         "subject cs_position.*",
@@ -62,6 +69,10 @@ def test_subjects_and_flags_missing_from_a_stream_are_listed():
 def test_mirrors_and_sourcing_streams_that_accumulate_position_markers_are_detected(
     config, collects
 ):
-    """A copy of the stream accumulates markers unless it filters them out or allows rollups."""
+    """`mnc check` finds JetStream streams that copy mnc's stream and would keep every old marker.
+
+    In mnc's stream, each marker deletes the previous one through a rollup header. A copy keeps them
+    all, unless it also allows rollups or filters out the markers' subjects.
+    """
     expected = {} if collects is None else {"copy": collects}
     assert copies_of("cs", [config_with(name="copy", **config), config_with()]) == expected

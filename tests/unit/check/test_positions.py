@@ -139,7 +139,11 @@ def test_a_position_marker_from_another_database_is_reported_as_a_problem():
     ],
 )
 def test_automatic_recovery_makes_a_lost_position_only_a_warning(environ, said):
-    """A position in the future remains a problem, because the recovery settings don't cover it."""
+    """`mnc check` only warns about a position older than the oplog if mnc will recover by itself.
+
+    MONGO_ON_HISTORY_LOST=snapshot is one such setting. A position that is later than MongoDB's
+    current time is still reported as a problem, because those settings don't apply to it.
+    """
     ahead, lost = _judge({"users": _at(_MONTH_S), "movies": _at(-3600)}, **environ)
     assert (lost.level, ahead.level) == ("warning", "problem")
     assert lost.found.endswith(said)
@@ -154,14 +158,22 @@ def test_an_unusable_position_is_only_a_warning_after_mnc_forget(age_s):
 
 
 def test_a_lost_position_from_another_mongodb_needs_an_explicit_recovery_setting():
-    """`mnc check` accepts MONGO_ON_HISTORY_LOST=snapshot, but not MONGO_SNAPSHOT=when_needed."""
+    """A marker is older than the oplog, and was written by the connector of another MongoDB.
+
+    MONGO_ON_HISTORY_LOST=snapshot lets mnc replace that marker, so `mnc check` only warns.
+    MONGO_SNAPSHOT=when_needed only covers the connector's own markers, so `mnc check` reports a
+    problem.
+    """
     markers = {"users": _marker(_at(_MONTH_S), "shop", checkpoints_id="other")}
     assert _judge(markers=markers, MONGO_SNAPSHOT="when_needed")[0].level == "problem"
     assert _judge(markers=markers, MONGO_ON_HISTORY_LOST="snapshot")[0].level == "warning"
 
 
 def test_check_warns_about_an_old_position_before_the_oplog_first_rolls_over():
-    """The oplog is 90% full after seven days, and the position is six days old."""
+    """An oplog that has never been full still has every change, but may soon discard the oldest.
+
+    Here the oplog is 90% full after seven days, so a position from six days ago will soon be lost.
+    """
     size = OplogSize(900, 1000, began_s=_WEEK_AGO.seconds)
     users, movies = _judge({"users": _at(6 * 86400), "movies": _at(60)}, size=size)
     assert (users.level, users.code, movies.level) == ("warning", "oplog_ending", "ok")

@@ -12,6 +12,10 @@ from mnc.check.settings import metrics_findings
     [("all", 999, []), ("all", 1000, ["warning"]), ("problems", 20_000, [])],
 )
 def test_check_suggests_reduced_metrics_for_1000_or_more_collections(scope, collections, levels):
-    """There is no warning with fewer collections, or if HTTP_METRICS=problems is already set."""
+    """With that many collections, per-collection Prometheus series become too numerous.
+
+    `mnc check` suggests HTTP_METRICS=problems, which exports such series only for collections with
+    a problem. There is no warning if that value is already set.
+    """
     findings = metrics_findings(SimpleNamespace(http_metrics=scope), collections=collections)
     assert [it.level for it in findings] == levels

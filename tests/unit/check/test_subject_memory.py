@@ -29,6 +29,11 @@ def test_check_warns_about_the_memory_that_millions_of_subjects_need():
 
 
 def test_the_memory_estimate_counts_key_value_bucket_keys_as_subjects():
+    """`mnc check` estimates nats-server's memory use from the number of distinct subjects.
+
+    If a collection is also mirrored into a key-value bucket, each document has two subjects: one in
+    the stream and one in the bucket.
+    """
     counts = {"users": 1_000_000, "clicks": 0}
     assert _estimate(counts).level == "ok"
     bucket = {"nats_kv_bucket": "{collection}", "nats_payload": "document"}
@@ -38,7 +43,11 @@ def test_the_memory_estimate_counts_key_value_bucket_keys_as_subjects():
 
 
 def test_a_collection_whose_documents_could_not_be_counted_is_not_assumed_empty():
-    """The memory estimate is `unknown`, unless the other collections already justify a warning."""
+    """`mnc check` estimates nats-server's memory use from document counts, at one subject each.
+
+    If a count is denied or times out, the result is `unknown` instead of `ok`. The result is a
+    warning if the other collections alone already have too many documents.
+    """
     denied, late = _estimate({"users": 5, "clicks": None}), _estimate({"users": 5})
     assert (denied.level, late.level) == ("unknown", "unknown")
     assert "lacks the privilege to count clicks" in denied.found
@@ -47,5 +56,8 @@ def test_a_collection_whose_documents_could_not_be_counted_is_not_assumed_empty(
 
 
 def test_the_memory_check_passes_if_subjects_contain_no_document_id():
-    """The number of subjects then doesn't depend on the number of documents."""
+    """`mnc check` warns if one subject per document would take too much of nats-server's memory.
+
+    If NATS_SUBJECT has no `{id}`, the number of subjects doesn't grow with the number of documents.
+    """
     assert SubjectMemory(_settings(nats_subject=_WITHOUT_ID), [_USERS]).finding().level == "ok"

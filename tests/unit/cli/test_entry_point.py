@@ -245,7 +245,10 @@ def test_invalid_command_arguments_are_rejected_before_connecting(
 
 
 def test_migrate_rejects_a_configuration_with_several_streams(monkeypatch, capsys, tmp_path):
-    """The error advises running `mnc migrate` once for each stream."""
+    """`mnc migrate`, which takes over from a previous connector, handles one stream at a time.
+
+    The error advises running the command once for each stream.
+    """
     path = tmp_path / "mnc.toml"
     path.write_text('[[collections]]\nmatch = "users"\nnats_stream_name = "own"\n')
     monkeypatch.setenv("MNC_CONFIG", str(path))

@@ -132,7 +132,10 @@ def test_status_shows_the_members_and_collections_of_the_whole_cluster():
 
 
 def test_status_lists_mismatched_instances_before_the_cluster_has_formed():
-    """An instance with another cluster size may be the reason why there is no Raft group yet."""
+    """`mnc status` lists instances that can't join, for example because their cluster size differs.
+
+    Such an instance may be the reason why the cluster hasn't formed.
+    """
     cluster = {"strangers": {"d": "another size"}, "node": _A, "group": None}
     assert [line for line in _lines({**_ALONE, "cluster": cluster}) if "cluster" in line] == [
         f"cluster\tnode\t{_A}",
@@ -215,7 +218,10 @@ def test_terminal_output_shows_raft_details_only_on_request():
     ],
 )
 def test_a_collection_that_cannot_publish_is_not_shown_as_capturing(nats_error, reason, state):
-    """The change stream is still open, but the terminal shows `waiting for NATS` or `stalled`."""
+    """`mnc status` shows `waiting for NATS` or `stalled` instead of the healthy state `capturing`.
+
+    The collection's change stream is still open, but its events aren't reaching NATS.
+    """
     users = {**_ALONE["collections"][0], "reason": reason, "lag_s": 0}
     shown = "\n".join(_words({**_ALONE, "nats_error": nats_error, "collections": [users]}))
     assert f"users {state} 1,300" in shown
@@ -245,7 +251,11 @@ def test_a_malformed_status_response_is_an_error(answer, place):
 
 
 def test_subject_counts_are_printed_on_separate_lines():
-    """Scripts rely on the columns of the `streams` lines, and older instances report no count."""
+    """In plain `mnc status` output, a stream's number of subjects gets its own `subjects` line.
+
+    An extra column in the `streams` line would break scripts. The line is omitted if the instance
+    runs an older version that reports no count.
+    """
     usage = {"bytes": 9, "payload_bytes": 0, "max_bytes": None, "max_age_s": None, "replicas": 3}
     usage |= {"oldest_event_age_s": None, "full_in_s": None}
     streams = [{"stream": "cs", "subjects": 1_200_000, **usage}, {"stream": "old", **usage}]
@@ -276,6 +286,7 @@ def test_the_status_of_1000_collections_fits_on_one_screen_with_problems_first()
 
 
 def test_a_stream_that_the_instance_has_not_used_yet_is_not_shown_as_missing():
+    """If the stream exists, `mnc status` describes it as `not used by this instance yet`."""
     usage = {"bytes": 9, "payload_bytes": 0, "max_bytes": None, "max_age_s": None, "replicas": 3}
     usage |= {"stream": "cs", "oldest_event_age_s": None, "full_in_s": None}
     usage["consumers"] = [{"name": "mailer", "backlog": 1050, "time_left_s": 60}]

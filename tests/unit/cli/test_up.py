@@ -50,7 +50,7 @@ def rendered(view, *, width=100):
 
 
 def test_the_dashboard_shows_the_newest_events():
-    """Only the events that fit on the screen are listed, but the totals include all events."""
+    """The terminal view of `mnc up` lists the events that fit on screen, but counts all events."""
     events = [*(event(number) for number in range(1000)), event(1000, "delete")]
     counts = Counter(it.operation for it in events)
     lines = rendered(dashboard(ADDRESSES, counts, events, notice="", height=30, today=NOON))

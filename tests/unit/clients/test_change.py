@@ -20,7 +20,11 @@ _IDS = [
 
 @pytest.mark.parametrize("document_id", _IDS, ids=repr)
 def test_document_ids_round_trip_through_string_keys_and_the_make_change_helper(document_id):
-    """Ids of many BSON types are equal to the original after each round trip."""
+    """The Python client preserves an `_id` of many BSON types through two conversions.
+
+    One is to the string that identifies the document in messages, and back. The other is through
+    `make_change()`, which builds change objects for users' unit tests.
+    """
     stored = bson.decode(bson.encode({"_id": document_id}))["_id"]
     assert to_bson(to_extended_json(encode_document_id(stored))) == document_id
     assert make_change("insert", {"_id": document_id}).bson_document == {"_id": document_id}
@@ -28,7 +32,11 @@ def test_document_ids_round_trip_through_string_keys_and_the_make_change_helper(
 
 
 def test_make_change_derives_the_action_from_the_operation():
-    """An update with a document is an `upsert`, one without is `none`, and a drop is `clear`."""
+    """The client's test helper `make_change()` sets `action`, which a consumer applies to its data.
+
+    The action is `upsert` for an update with the full document, `none` for an update without the
+    document, and `clear` for a collection drop.
+    """
     update = make_change("update", {"_id": 1, "a": 2}, updated_fields={"a": 2}, collection="x.y")
     assert (update.action, update.key, update.updated_fields) == ("upsert", "1", {"a": 2})
     assert (update.database, update.collection) == ("x", "y")
@@ -38,5 +46,6 @@ def test_make_change_derives_the_action_from_the_operation():
 
 @pytest.mark.parametrize(("operation", "error"), [("isnert", "not an operation"), ("delete", "id")])
 def test_make_change_rejects_an_unknown_operation_or_a_missing_id(operation, error):
+    """`make_change()` is the Python client's helper that builds change objects for users' tests."""
     with pytest.raises(ValueError, match=error):
         make_change(operation)

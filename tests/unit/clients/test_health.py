@@ -12,9 +12,11 @@ def _delivery(seq, attempt=1, headers=()):
 
 
 def test_a_worker_replica_hands_a_repeatedly_failing_change_to_a_standby():
-    """The replica may have broken since its last success, so it hands over after six failures.
+    """After failing six times on one change, a replica lets an idle replica try the change.
 
-    With strict ordering, the replica never gets a second change that would reveal its own fault.
+    Replicas are the processes of a Python client worker, which consume the stream and call the
+    user's handler. The fault may lie with the replica and not with the change, even if the replica
+    handled earlier changes successfully.
     """
     health = Health()
     health.succeed()
@@ -23,7 +25,12 @@ def test_a_worker_replica_hands_a_repeatedly_failing_change_to_a_standby():
 
 
 def test_failing_changes_are_not_handed_to_a_standby_if_another_change_succeeds():
-    """The success shows that this worker replica's handler works, so a handover wouldn't help."""
+    """A replica keeps retrying failed changes itself if its handler has since succeeded on another.
+
+    Replicas are the processes of a Python client worker, which consume the stream and call the
+    user's handler. The success shows that the replica works, so passing the changes to an idle
+    replica wouldn't help.
+    """
     health = Health()
     health.fail(_delivery(1))
     health.fail(_delivery(2))
@@ -32,9 +39,11 @@ def test_failing_changes_are_not_handed_to_a_standby_if_another_change_succeeds(
 
 
 def test_a_worker_replica_with_no_successes_lets_a_peer_try_before_giving_up():
-    """The replica's own handler may be broken, and a peer that is backing off may succeed.
+    """If a replica's handler has never succeeded, the replica itself may be broken.
 
-    The replica gives up on the change once a peer has tried it, or if no peer was seen for 70 s.
+    Replicas are the processes of a Python client worker, which consume the stream and call the
+    user's handler. The replica gives up on a failing change only after another replica has tried
+    it, or after 70 s without any sign of another replica.
     """
     health = Health()
     health.peer_seen_at_s = 0

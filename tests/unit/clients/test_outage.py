@@ -25,6 +25,7 @@ class _Connection:
 
 @pytest.mark.parametrize(("link", "reconnects"), [("healthy", 0), ("congested", 0), ("dead", 1)])
 def test_a_jetstream_timeout_forces_a_reconnect_only_if_the_connection_is_dead(link, reconnects):
+    """After a request times out, the Python client keeps a healthy or merely slow connection."""
     connection = _Connection(link)
     outage = Outage(SimpleNamespace(_nc=connection), "cs", is_stream_known=True)
     asyncio.run(outage.wait(SilenceError()))

@@ -152,10 +152,10 @@ class _World:
 def test_workers_handle_the_changes_of_each_document_in_order_despite_random_faults(
     window, batch, is_keyed
 ):
-    """The simulation kills and freezes worker replicas, and loses messages.
+    """A simulation kills and freezes the processes of a Python client worker, and loses messages.
 
-    No change overtakes a collection-wide event either. The last change handled for each document is
-    its newest, so no destination ends up stale.
+    Every change is still handled, and each document's newest change is handled last. No change is
+    handled ahead of an earlier event for the whole collection, such as a drop.
     """
     for seed in range(20):
         print(f"seed {seed}")  # noqa: T201 - pytest shows it with a failure
@@ -180,6 +180,11 @@ def _holding_one_change():
 
 
 def test_a_worker_starts_no_handler_after_a_delivery_was_lost_in_transit():
+    """A Python client worker stops calling the user's handler if a JetStream delivery is missing.
+
+    The missing message may be an earlier change to the same document, so continuing could handle
+    changes out of order.
+    """
     replica, consumer = _holding_one_change()
     consumer.pull(replica)
     replica.pull()
@@ -188,7 +193,11 @@ def test_a_worker_starts_no_handler_after_a_delivery_was_lost_in_transit():
 
 
 def test_a_worker_does_not_handle_a_change_whose_ack_wait_has_expired():
-    """JetStream has queued the change for redelivery, although the consumer looks unchanged."""
+    """A Python client worker has held a message for the consumer's whole `ack_wait` period.
+
+    JetStream may now redeliver the message to another worker process, so the first process must not
+    start handling it.
+    """
     replica, consumer = _holding_one_change()
     consumer.now_s += _ACK_WAIT_S
     replica.sync()

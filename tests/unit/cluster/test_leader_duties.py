@@ -112,7 +112,10 @@ def test_rebalancing_moves_as_few_collections_as_possible(state, wanted, live):
 
 @given(_states(), _wanted, _lives, _sole_owners)
 def test_rebalancing_takes_all_collections_away_from_dead_members(state, wanted, live, sole_owner):
-    """If a live member is eligible, no dead member remains an owner or the target of a handover."""
+    """If a live member can take them, the leader reassigns all collections of failed members.
+
+    No collection remains scheduled to move to a failed member either.
+    """
     after = _placed(state, collections=wanted, live=live, sole_owner=sole_owner)
     targets = live & state.members.keys()
     if sole_owner is not None:
@@ -211,7 +214,11 @@ def _detector():
 
 
 def test_a_member_whose_process_has_exited_is_considered_failed_without_a_timeout():
-    """A response that may predate the exit is ignored. A later response revives the member."""
+    """When the leader learns that a member's process has exited, it doesn't wait for a timeout.
+
+    A response that arrives just afterwards may have been sent before the exit, and is ignored. A
+    response that arrives much later marks the member as alive again.
+    """
     detector = _detector()
     detector.note_answer(_A, 5)
     detector.note_gone(_A, 5)
@@ -226,7 +233,11 @@ def test_a_member_whose_process_has_exited_is_considered_failed_without_a_timeou
 
 
 def test_the_time_a_member_is_unresponsive_accumulates_across_leader_terms():
-    """The total survives a re-election of the leader, and resets when the member responds."""
+    """The leader replaces a Raft voter that has been unresponsive for long enough.
+
+    If that timer restarted whenever the leader was re-elected, frequent elections could keep a dead
+    voter from being replaced. The timer resets when the member responds.
+    """
     detector = _detector()
     for began in (100, 200, 300):
         detector.begin_to_lead([_A, _B], began)
@@ -253,7 +264,11 @@ def test_raft_timing_is_derived_from_the_election_timeout_setting(timeout_s):
 
 @given(_states(), _wanted, _lives, _lives, _sole_owners)
 def test_lagging_members_neither_gain_nor_lose_collections(state, wanted, live, slow, sole_owner):
-    """A member whose Raft log lags might miss the move, leaving the collection unpublished."""
+    """The leader moves no collection to or from a member that is behind on the Raft log.
+
+    Members learn of assignments from that log. A lagging member would act on the move late, and the
+    collection could go unpublished meanwhile.
+    """
     lagging = live & slow
     command = rebalance(
         state, collections=wanted, live=live, lagging=lagging, sole_owner=sole_owner
@@ -270,7 +285,11 @@ def test_lagging_members_neither_gain_nor_lose_collections(state, wanted, live, 
 
 @pytest.mark.parametrize(("members", "portion"), [((_A, _B), 500), ((_B,), 3000)])
 def test_a_member_hands_over_500_collections_at_a_time_unless_it_has_left(members, portion):
-    """Stopping thousands of collections at once would make the member miss its heartbeats."""
+    """Rebalancing moves at most 500 collections away from a member at once.
+
+    Stopping thousands of lanes together would make the member miss its Raft heartbeats. The limit
+    doesn't apply to a member that has announced that it is leaving the cluster.
+    """
     assignments = {f"c{number}": Assignment(owner=_A, epoch=Epoch(1)) for number in range(3000)}
     state = ClusterState(
         generation=1, next_epoch=2, members=dict.fromkeys(members, _MEMBER), assignments=assignments
@@ -284,7 +303,10 @@ def test_a_member_hands_over_500_collections_at_a_time_unless_it_has_left(member
 def test_splitting_a_large_assignment_command_does_not_change_the_resulting_owners(
     state, wanted, live, max_bytes
 ):
-    """Each part fits the message size limit. Only the order of the new epochs may differ."""
+    """A Raft command that assigns many collections is split to fit the message size limit.
+
+    Applying all the parts gives each collection the same owner as applying the whole command.
+    """
     command = rebalance(state, collections=wanted, live=live)
     assume(command is not None)
     parts = list(split(command, max_bytes=max_bytes))

@@ -42,12 +42,19 @@ def _refusal(data):
 
 
 def test_the_digest_of_database_and_stream_matches_the_released_version():
-    """Cluster messages carry this digest, so two versions must agree on it during an upgrade."""
+    """Instances recognise their own cluster's messages by a hash of the database and stream names.
+
+    If a new version of mnc computed another hash, old and new instances would reject each other's
+    messages during a rolling upgrade.
+    """
     assert scope(database="test", stream="cs") == _STAMP.scope
 
 
 def test_different_database_and_stream_names_give_different_digests():
-    """The pairs ("a", "bc") and ("ab", "c") must not collide through concatenation."""
+    """Instances recognise their own cluster's messages by a hash of the database and stream names.
+
+    The pairs ("a", "bc") and ("ab", "c") must not collide through concatenation.
+    """
     pairs = [("a", "bc"), ("ab", "c"), ("abc", "")]
     assert len({scope(database=database, stream=stream) for database, stream in pairs}) == 3
 

@@ -87,7 +87,11 @@ _JOINED = tuple(Join(node=node, name=f"pod-{node}", incarnation="1") for node in
 
 @given(_histories())
 def test_each_ownership_epoch_has_one_owner_and_exceeds_all_earlier_epochs(history):
-    """Increasing epochs identify a stale writer, even if a collection was unowned for a while."""
+    """Each assignment of a collection to an instance gets a new, higher number, called its epoch.
+
+    A former owner can therefore be recognised by its lower epoch. The test checks this for random
+    sequences of Raft commands.
+    """
     granted = {}
     for before, after in pairwise(history):
         assert after.revision == before.revision + (after != before)
@@ -102,7 +106,7 @@ def test_each_ownership_epoch_has_one_owner_and_exceeds_all_earlier_epochs(histo
 
 @given(st.lists(_commands), st.lists(_commands))
 def test_a_snapshot_and_later_commands_give_the_same_state(before, after):
-    """A member that starts from a snapshot ends up with the state of the others."""
+    """Restoring a Raft snapshot and applying the rest of the log equals applying the whole log."""
     state = reduce(apply, before, ClusterState(generation=1, next_epoch=_FIRST))
     restored = decode_state(encode_state(state))
     assert restored == state
@@ -118,7 +122,11 @@ def test_cluster_commands_are_idempotent(history, command):
 
 
 def test_an_assignment_command_for_another_state_revision_is_ignored():
-    """The command applies only to the revision of the cluster state that it was computed from."""
+    """The leader's command to assign collections names the state version that it is based on.
+
+    If the replicated cluster state has another version (revision) when the command is applied, the
+    command is outdated and has no effect.
+    """
     state = _state(*_JOINED, Assign(revision=3, grants={"users": _A}))
     assert state.assignments == {"users": Assignment(owner=_A, epoch=Epoch(_FIRST))}
     for revision in (2, 3, 5):
@@ -127,7 +135,10 @@ def test_an_assignment_command_for_another_state_revision_is_ignored():
 
 @pytest.mark.parametrize("heir", [None, _B], ids=["no heir", "an heir that has left"])
 def test_a_collection_given_up_without_a_successor_has_no_owner(heir):
-    """The collection stays unassigned until the leader assigns it again."""
+    """An owner gives up a collection, but no next owner was chosen, or the chosen one has left.
+
+    The collection stays unassigned until the leader assigns it again.
+    """
     handovers = {} if heir is None else {"users": heir}
     state = _state(
         *_JOINED,
@@ -141,7 +152,11 @@ def test_a_collection_given_up_without_a_successor_has_no_owner(heir):
 
 @pytest.mark.parametrize(("node", "epoch"), [(_B, _FIRST + 1), (_A, _FIRST)])
 def test_a_stale_request_to_give_up_a_collection_is_ignored(node, epoch):
-    """Only the current owner can give up a collection, and only with the current epoch."""
+    """Only the current owner can give up a collection, and only for its current assignment.
+
+    A delayed request from an earlier period in which the same instance owned the collection has no
+    effect.
+    """
     state = _state(
         *_JOINED,
         Assign(revision=3, grants={"users": _A}),
@@ -242,7 +257,10 @@ def _owner_of(*names):
 
 
 def test_a_command_is_proposed_again_until_it_is_applied():
-    """The message to the leader, or the Raft log entry, may get lost."""
+    """An instance repeats a Raft command, such as its request to join, until it takes effect.
+
+    The message to the leader, or the Raft log entry, may get lost.
+    """
     proposals, state = _proposals(), ClusterState(generation=1, next_epoch=1)
     due = [proposals.due(state, turn) for turn in range(9)]
     assert due == [[_JOIN], [], [], [], [_JOIN], [], [], [], [_JOIN]]
@@ -258,7 +276,11 @@ def test_pending_commands_are_resent_immediately_to_a_new_leader():
 
 
 def test_a_member_gives_up_collections_in_batches_of_64():
-    """The next batch of Release commands is proposed once the previous batch is applied."""
+    """An instance gives up ownership with one Raft command per collection, and sends 64 at a time.
+
+    For 150 collections it proposes 64, 64 and 22 commands, each group after the previous one has
+    been applied.
+    """
     names = [f"c{number:03}" for number in range(150)]
     proposals, state = _proposals(), _owner_of(*names)
     proposals.note_published(proposals.owned(state))

@@ -62,7 +62,11 @@ def test_a_non_voting_member_is_reported_with_the_role_spare(node, role):
 
 
 def test_a_mismatched_instance_is_reported_again_only_if_the_reason_changes():
-    """Examples of reasons are a different cluster size and a different protocol version."""
+    """Repeated messages from an instance that can't join the cluster cause only one report.
+
+    A second report follows if the reason changes, here from a different cluster size to a different
+    protocol version.
+    """
     foreign = ForeignInstances()
     noted = [
         foreign.note("b", reason, now_s=0.0)
@@ -72,7 +76,10 @@ def test_a_mismatched_instance_is_reported_again_only_if_the_reason_changes():
 
 
 def test_a_mismatched_instance_is_listed_for_30_seconds_after_its_last_message():
-    """Each new message from the instance restarts the 30 seconds."""
+    """The status lists instances that can't join, for example because their cluster size differs.
+
+    Each new message from such an instance restarts its 30 seconds.
+    """
     foreign = ForeignInstances()
     foreign.note("b", "other size: 5", now_s=0.0)
     foreign.note(None, "not understood", now_s=10.0)
@@ -83,7 +90,10 @@ def test_a_mismatched_instance_is_listed_for_30_seconds_after_its_last_message()
 
 
 def test_the_list_of_mismatched_instances_is_bounded():
-    """Of 1,000 mismatched instances, only the latest 64 are kept."""
+    """The status lists instances that can't join, for example because their cluster size differs.
+
+    Of 1,000 such instances, only the latest 64 are kept.
+    """
     foreign = ForeignInstances()
     for number in range(1000):
         foreign.note(str(number), "other size: 5", now_s=0.0)
@@ -136,7 +146,10 @@ def test_the_elections_metric_counts_each_term_with_a_leader_once(registry, tele
 
 
 def test_the_moves_metric_counts_gained_and_lost_collections(registry, telemetry):
-    """When an instance leaves its Raft group, all its collections are counted as lost."""
+    """`mnc_cluster_moves_total` counts the collections that an instance starts or stops owning.
+
+    When the instance leaves its Raft group, all its collections are counted as `lost`.
+    """
     for owned in [{"users"}, {"users", "movies"}, {"movies", "orders"}]:
         assignments = dict.fromkeys(owned, Assignment(owner=_A, epoch=Epoch(6)))
         telemetry.note(replace(_VIEW, state=replace(_VIEW.state, assignments=assignments)))

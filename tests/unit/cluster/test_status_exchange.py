@@ -11,7 +11,11 @@ from mnc.cluster.status_exchange import StatusExchange, in_parts
 
 
 def test_status_items_are_packed_into_messages_up_to_the_size_limit():
-    """Items are never split. An oversized item is dropped, as it would close the connection."""
+    """An instance sends its collections' statuses to a peer in NATS messages of limited size.
+
+    One collection's status is never split. A status that exceeds the limit by itself is omitted,
+    because NATS closes the connection on an oversized message.
+    """
     items = [b"11", b"2", b"3", b"4444444", b"5"]
     assert list(in_parts(items, max_bytes=6)) == [b"11,2,3", b"5"]
     assert list(in_parts([], max_bytes=4)) == []
@@ -51,7 +55,10 @@ class SlowReply:
 async def test_the_timeout_for_a_status_reply_is_extended_while_parts_keep_arriving(
     parts, pause_s, is_complete, waited_s
 ):
-    """An instance with thousands of collections gets up to 3 s to reply, instead of 1 s."""
+    """An instance with thousands of collections sends its status to a peer in several messages.
+
+    The peer normally waits 1 s for the reply, but waits up to 3 s while messages keep arriving.
+    """
     session = SlowReply(parts=parts, pause_s=pause_s)
     exchange = StatusExchange(session, subject="status", node="a", collections=list)
     began = trio.current_time()

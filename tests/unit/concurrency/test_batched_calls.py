@@ -26,7 +26,11 @@ class _Server:
 
 @virtual_time
 async def test_concurrent_calls_are_batched_into_few_server_commands():
-    """Each call gets its own result, and a command holds at most 500 calls."""
+    """`BatchedCalls` combines concurrent calls into one command to MongoDB or NATS.
+
+    Here 1,201 calls need at most four commands of up to 500 calls, and each call gets its own
+    result.
+    """
     server, answers = _Server(), {}
     double = BatchedCalls(server.ask)
 
@@ -43,7 +47,10 @@ async def test_concurrent_calls_are_batched_into_few_server_commands():
 
 @virtual_time
 async def test_a_failed_batch_does_not_affect_later_calls():
-    """The caller gets the error, and the next call succeeds with a new server command."""
+    """`BatchedCalls` combines concurrent calls into one command to MongoDB or NATS.
+
+    If that command fails, the caller gets the error, and the next call succeeds with a new command.
+    """
     server = _Server()
     server.failing = 1
     double = BatchedCalls(server.ask)
@@ -54,7 +61,11 @@ async def test_a_failed_batch_does_not_affect_later_calls():
 
 @virtual_time
 async def test_an_unexpected_error_fails_only_the_call_that_causes_it():
-    """The other calls of the batch get their results, and later calls are batched again."""
+    """`BatchedCalls` combines concurrent calls into one command to MongoDB or NATS.
+
+    If one call makes that command raise an unexpected error, the other calls still get their
+    results, and later calls are combined again.
+    """
     server, answers = _Server(), {}
     double = BatchedCalls(server.ask)
 
@@ -76,7 +87,10 @@ async def test_an_unexpected_error_fails_only_the_call_that_causes_it():
 
 @virtual_time
 async def test_cancelling_one_call_does_not_cancel_the_rest_of_its_batch():
-    """The batch is sent again without the cancelled call."""
+    """`BatchedCalls` combines concurrent calls into one command to MongoDB or NATS.
+
+    If one caller is cancelled, the command is sent again for the remaining callers.
+    """
     server, answers = _Server(), []
     double = BatchedCalls(server.ask)
 

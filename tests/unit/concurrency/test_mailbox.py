@@ -10,6 +10,7 @@ from mnc.concurrency.mailbox import Mailbox
 
 
 async def test_items_from_a_thread_arrive_once_and_in_order():
+    """A `Mailbox` is a queue that passes items from a thread to a trio task."""
     with closing(Mailbox()) as mailbox, trio.fail_after(10):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(trio.to_thread.run_sync, lambda: [*map(mailbox.put, range(300))])
@@ -17,6 +18,7 @@ async def test_items_from_a_thread_arrive_once_and_in_order():
 
 
 async def test_a_cancelled_get_leaves_the_item_in_the_mailbox():
+    """A `Mailbox` passes items from a thread to a trio task. Cancelling the task loses no item."""
     with closing(Mailbox()) as mailbox, trio.fail_after(10):
         mailbox.put("reply")
         with trio.move_on_after(0) as scope:
@@ -26,7 +28,11 @@ async def test_a_cancelled_get_leaves_the_item_in_the_mailbox():
 
 
 async def test_put_after_close_does_not_write_to_a_reused_file_descriptor():
-    """The next file or socket that is opened reuses the descriptor of the mailbox's closed pipe."""
+    """A `Mailbox` is a queue whose `put()` wakes the receiving trio task by writing to a pipe.
+
+    Once that pipe is closed, an unrelated file or socket may get the same descriptor number, and a
+    late `put()` must not write to it.
+    """
     mailbox = Mailbox()
     mailbox.close()
     readable, writable = os.pipe2(os.O_NONBLOCK)

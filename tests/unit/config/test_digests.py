@@ -32,6 +32,10 @@ _HIDES = {"match": ("u*",), "mongo_exclude_fields": ("ssn",)}
 def test_only_settings_that_affect_messages_are_reported_as_differing_between_instances(
     one, other, expected
 ):
+    """Instances compare hashes of their settings, to detect that they would publish differently.
+
+    A different NATS_PAYLOAD is reported, for example, but a different HTTP_PORT isn't.
+    """
     digests = (setting_digests(watching("u*", **it), watched=["u*"]) for it in (one, other))
     assert differing(*digests) == expected
 
@@ -41,7 +45,11 @@ def test_only_settings_that_affect_messages_are_reported_as_differing_between_in
     [("MONGO_QUERY", {"a": 1}), ("MONGO_WATCH_UPDATES_OF", "a"), ("MONGO_IGNORE_UPDATES_OF", "a")],
 )
 def test_a_filter_that_an_older_instance_lacks_is_a_settings_mismatch_only_if_set(name, value):
-    """For example, a version without MONGO_QUERY is compatible while MONGO_QUERY is unset."""
+    """Instances compare their settings, and an older version of mnc may not know a filter setting.
+
+    For example, a version without MONGO_QUERY is reported as differing only if the newer instance
+    sets MONGO_QUERY.
+    """
     unset = setting_digests(watching("u*"), watched=["u*"])
     own = setting_digests(watching("u*", **{name.lower(): value}), watched=["u*"])
     old = {key: it for key, it in unset.items() if key != name}

@@ -47,7 +47,12 @@ _MASK = {"mongo_mask_fields": "ssn:redact"}
     ],
 )
 def test_a_warning_is_given_if_an_override_publishes_a_hidden_field(top_level, sections, problem):
-    """A `[[collections]]` section can override top-level exclusions or shadow a later section."""
+    """A `[[collections]]` config section can accidentally undo a field exclusion or mask.
+
+    For example, a section that excludes `phone` replaces the top-level list that excludes `ssn`.
+    And since only the first matching section applies, it can disable a later section that hides
+    `ssn`.
+    """
     collections = [{"match": match, **own} for match, own in sections.items()]
     found = exposed_fields(watching("*", collections=collections, **top_level))
     assert [problem in it.message for it in found] == ([True] if problem else [])

@@ -20,7 +20,11 @@ def _problem(**variables):
 
 
 def test_the_name_of_the_notices_stream_must_be_valid_and_unused(tmp_path):
-    """`<stream>_notices` must fit NATS' limit of 255 bytes, and must not be a stream of events."""
+    """NATS_NOTICES publishes operational notices to a second stream, named `<stream>_notices`.
+
+    That name must fit NATS' limit of 255 bytes, and no collection may publish its events to that
+    stream.
+    """
     load_settings(_ENOUGH | {"NATS_NOTICES": "true", "NATS_STREAM_NAME": "x" * 247})
     assert "255 bytes" in _problem(NATS_NOTICES="true", NATS_STREAM_NAME="x" * 248)
     path = tmp_path / "mnc.toml"
@@ -111,7 +115,11 @@ def test_an_unreadable_file_is_an_error(tmp_path, variable):
 def test_a_secret_file_that_is_empty_or_conflicts_with_its_variable_is_rejected(
     tmp_path, variable, text, problem
 ):
-    """Either case indicates a broken deployment, so mnc doesn't guess a value."""
+    """A secret can be read from a file, for example with MONGO_URI_FILE in place of MONGO_URI.
+
+    An empty file, or setting both variables, indicates a broken deployment, so mnc doesn't guess a
+    value.
+    """
     path = tmp_path / "secret"
     path.write_text(text)
     assert problem in _problem(**{variable: str(path)})
@@ -376,7 +384,10 @@ def test_connection_settings_are_read_from_a_nats_cli_context(save, tmp_path):
 
 
 def test_commands_that_only_need_nats_also_use_the_nats_cli_context(save):
-    """Commands such as `mnc tail` load only a subset of the settings."""
+    """Commands such as `mnc tail` also take the server URL from a context saved by the `nats` CLI.
+
+    These commands load only a subset of the settings, so they are tested separately.
+    """
     environ = save(url="nats://h")
     assert nats_settings(environ).nats_servers == ("nats://h",)
 

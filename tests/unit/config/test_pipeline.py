@@ -143,7 +143,11 @@ def _from_toml(tmp_path, text):
 
 
 def test_a_pipeline_in_toml_equals_the_same_pipeline_in_json(tmp_path):
-    """The notation must not cause an extra change stream or a rebuild of a key-value bucket."""
+    """MONGO_PIPELINE is normalized to the same value whether it is written in TOML or in JSON.
+
+    mnc compares pipelines, for example to decide which collections can share a change stream, and
+    the notation must not affect the result.
+    """
     text = """
         mongo_pipeline = [{"$match" = {"fullDocument.status" = "paid"}}]
         [[collections]]

@@ -32,7 +32,11 @@ def test_an_unsupported_query_is_rejected_with_the_offending_operator_or_setting
 
 
 def test_all_fields_that_a_query_depends_on_are_extracted():
-    """An update to an overlooked field could make a document stop matching unnoticed."""
+    """`mnc` lists the fields that MONGO_QUERY reads, even inside `$expr` and `$jsonSchema`.
+
+    The list determines which updates can change whether a document matches. If a field were
+    missing, mnc wouldn't notice that an update to it made a document stop matching.
+    """
     query = {
         "$nor": [{"a.b": "$$NOW"}, {"c.0.x": {"$elemMatch": {"x": 1}}}],
         "$expr": {"$in": ["$d", ["$$ROOT.e", {"$getField": "f"}, {"$literal": "$x"}]]},

@@ -110,7 +110,11 @@ def test_a_config_section_can_route_its_collections_to_another_stream(toml):
 
 
 def test_a_config_section_can_override_a_top_level_setting_with_the_default_value(toml):
-    """An explicit default differs from an omitted key, so `mnc serve` can detect such an edit."""
+    """A `[[collections]]` section that sets a key to its default ignores the top-level value.
+
+    The section also compares unequal to one that omits the key, so `mnc serve` can notice that edit
+    to the file.
+    """
     text = 'nats_oversize = "stop"\n[[collections]]\nmatch = "users"\n'
     inherits = load_settings(toml(text))
     names = load_settings(toml(text + 'nats_oversize = "objectstore"'))
@@ -234,7 +238,11 @@ def test_a_config_section_without_a_valid_match_key_is_rejected(toml, text, prob
 def test_settings_that_are_incompatible_with_a_key_value_bucket_are_rejected(
     setting, value, problem
 ):
-    """With these settings, the bucket would silently diverge from its collection."""
+    """NATS_KV_BUCKET mirrors each collection's current documents into a NATS key-value bucket.
+
+    The mirror is only correct with certain other settings, such as NATS_PAYLOAD=document, so any
+    other value is a configuration error.
+    """
     environ = {
         "MONGO_URI": "mongodb://127.0.0.1/test",
         "MONGO_WATCH_COLLECTIONS": "users",
@@ -321,7 +329,11 @@ _BY_TENANT = {
     ],
 )
 def test_a_document_field_used_in_subjects_must_be_in_every_event_and_not_hidden(settings, problem):
-    """Otherwise consumers would miss changes, or the subject would reveal a hidden value."""
+    """A document field in NATS_SUBJECT, such as `tenant.name`, restricts the other settings.
+
+    Updates and deletes must carry the document, or consumers that filter by tenant would miss them.
+    The field must not be excluded or masked, because the subject would reveal its value.
+    """
     assert load_settings(_BY_TENANT).nats_subject == _BY_TENANT["NATS_SUBJECT"]
     with pytest.raises(ConfigError, match=problem) as caught:
         load_settings(_BY_TENANT | settings)
@@ -329,7 +341,11 @@ def test_a_document_field_used_in_subjects_must_be_in_every_event_and_not_hidden
 
 
 def test_commands_that_only_need_nats_load_the_settings_that_subjects_depend_on():
-    """Otherwise `mnc tail` would reject the subject template, or assume the wrong database."""
+    """`mnc tail` doesn't connect to MongoDB, but needs some MongoDB settings to interpret subjects.
+
+    The default database comes from MONGO_URI, and a NATS_SUBJECT that contains a document field is
+    only valid together with the full-document settings.
+    """
     assert nats_settings(_BY_TENANT).mongo_database == "test"
     without_uri = {name: it for name, it in _BY_TENANT.items() if name != "MONGO_URI"}
     assert nats_settings(without_uri).nats_subject == _BY_TENANT["NATS_SUBJECT"]
@@ -346,7 +362,11 @@ def test_subject_filters_match_any_database_if_mongo_uri_is_unset():
 
 
 def test_all_subject_templates_of_a_stream_need_the_collection_at_the_same_position(tmp_path):
-    """Otherwise an event could be attributed to the wrong collection."""
+    """Collections in one stream may have different NATS_SUBJECT templates, with one restriction.
+
+    `{collection}` must be the same token of each template, for example always the second. Otherwise
+    mnc couldn't determine from a subject which collection the event belongs to.
+    """
     path = tmp_path / "mnc.toml"
     section = '[[collections]]\nmatch = "orders"\nnats_subject = "{stream}.{collection}.{id}"\n'
     path.write_text(section)
@@ -358,7 +378,11 @@ def test_all_subject_templates_of_a_stream_need_the_collection_at_the_same_posit
 
 
 def test_commands_can_read_a_stream_that_a_config_section_defines(tmp_path):
-    """If NATS_STREAM_NAME names that stream, subjects are parsed with the section's template."""
+    """A `[[collections]]` section gives `payments` its own stream and its own subject template.
+
+    If a command such as `mnc tail` is pointed at that stream with NATS_STREAM_NAME, it parses
+    subjects with the section's template instead of the top-level one.
+    """
     file = tmp_path / "mnc.toml"
     file.write_text(
         '[[collections]]\nmatch = "payments"\nnats_stream_name = "payments"\n'

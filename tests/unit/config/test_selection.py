@@ -145,7 +145,10 @@ def test_a_database_without_watched_collections_is_not_selected():
 
 
 def test_databases_that_a_glob_matches_share_a_change_stream():
-    """A database that is listed by name gets its own change stream."""
+    """With `t_*.users`, all matching databases are read through one deployment-wide change stream.
+
+    A database that is listed by name, as in `crm.users`, gets its own change stream.
+    """
     chosen = _all("orders", "crm.users", "crm.*", "t_*.users", "s*.a")
     assert chosen.named_databases == ("shop", "crm")
     assert {
@@ -259,7 +262,11 @@ def test_plausible_watch_list_entries_cause_no_warning(entry):
 
 
 def test_a_watch_list_entry_with_a_space_is_only_a_possible_mistake():
-    """`my orders` is a definite mistake only if a collection `my` or `orders` exists."""
+    """`my orders` in MONGO_WATCH_COLLECTIONS may lack a comma, or may be a real collection name.
+
+    Here no collection `my` or `orders` exists to suggest a missing comma, so the entry is flagged
+    as uncertain.
+    """
     found = suspicious_entries(
         Selections.of(["my orders", "my users2"], home="shop"), _NAMES.__getitem__
     )
@@ -316,7 +323,12 @@ def test_globs_overlap_if_a_collection_could_match_both(one, other, overlap):
 
 
 def test_a_collection_matching_two_globs_is_discovered_by_only_one_change_stream():
-    """A second discovery stream could report the collection as gone while the first tracks it."""
+    """`shop.b_1` matches both `b_*` in the database `shop`, and `*.b_*` in all databases.
+
+    Each of these globs has its own change stream that looks for new collections. Only the
+    deployment-wide one tracks `shop.b_1`, so the two can't disagree about whether the collection
+    exists.
+    """
     selections = Selections.of(["a_*", "b_*", "b_named", "*.b_*"], home="shop")
     own, everywhere = selections.searched("shop"), selections.searched("")
     a_1, b_1 = _ns("a_1"), _ns("b_1")
@@ -327,7 +339,7 @@ def test_a_collection_matching_two_globs_is_discovered_by_only_one_change_stream
 
 
 def test_matching_a_collection_does_not_scan_the_whole_watch_list():
-    """Discovery checks every collection, and the watch list may have thousands of names."""
+    """Each collection that mnc finds is matched against a list that may have thousands of names."""
     compared = []
 
     class Name(str):

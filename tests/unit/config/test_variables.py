@@ -90,13 +90,20 @@ def test_an_unexpanded_placeholder_in_a_secret_environment_variable_is_reported(
 def test_cli_commands_warn_about_an_unexpanded_variable_in_the_mask_key(
     environ_with, monkeypatch, capsys
 ):
-    """`mnc preview` and `mnc verify` hash fields with that key, just as `mnc serve` does."""
+    """MONGO_MASK_KEY, the key for hashing masked fields, is `${NAME}` with the variable unset.
+
+    Commands such as `mnc preview` and `mnc verify` would use that literal text as the key, so they
+    print a warning.
+    """
     monkeypatch.setattr(os, "environ", environ_with('mongo_mask_key = "${SECRET_OF_THE_SHOP}"'))
     command_settings()
     assert "mongo_mask_key" in capsys.readouterr().err
 
 
 def test_commands_that_only_need_nats_also_expand_variables(environ_with):
-    """These commands ignore an invalid setting that they don't use, but still expand `${TOKEN}`."""
+    """Commands such as `mnc tail` replace `${TOKEN}` in the config file with the variable's value.
+
+    The replacement works even if a setting that they don't use, here HTTP_PORT, is invalid.
+    """
     environ = environ_with('nats_token = "${TOKEN}"', TOKEN=_SECRET, HTTP_PORT="wrong")
     assert nats_settings(environ).nats_token.get_secret_value() == _SECRET

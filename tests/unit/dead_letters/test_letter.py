@@ -52,7 +52,11 @@ def _refused(event):
 @pytest.mark.parametrize("operation", ["insert", "update", "replace", "delete", "read"])
 @pytest.mark.parametrize("form", ["event", "document", "debezium"])
 def test_the_dead_letter_of_an_oversized_event_identifies_its_document(operation, form):
-    """The shortened payload has the document id in each format, even if the subject doesn't."""
+    """An event that is too large for NATS is replaced by a dead letter with a shortened payload.
+
+    Retrying the dead letter needs the document's `_id`. The shortened payload keeps the `_id` in
+    every NATS_PAYLOAD format, in case the subject has none.
+    """
     write = payload_writer(form, stream="cs")
     event = Encoder(stream="cs", write=write, has_cloud_event_headers=form != "event").encode(
         _change(operation, text="x" * 5000, fullDocumentBeforeChange={}), "users"
@@ -64,7 +68,11 @@ def test_the_dead_letter_of_an_oversized_event_identifies_its_document(operation
 
 
 def test_a_user_field_named_document_key_is_not_mistaken_for_the_document_id():
-    """With NATS_PAYLOAD=document, the payload is the user's document and may have any fields."""
+    """`mnc` normally reads a dead letter's document id from the `documentKey` field of its payload.
+
+    With NATS_PAYLOAD=document, the payload is the user's document, which may have an unrelated
+    field of that name.
+    """
     event = Encoder(
         stream="cs", write=payload_writer("document", stream="cs"), has_cloud_event_headers=True
     ).encode(_change(documentKey={"_id": "another"}), "users")
@@ -79,7 +87,11 @@ def test_a_user_field_named_document_key_is_not_mistaken_for_the_document_id():
     ],
 )
 def test_a_dead_letter_still_identifies_its_document_after_the_subject_template_changes(template):
-    """The collection comes from the dead letter's own subject, and the id from its payload."""
+    """After NATS_SUBJECT changes, the original subject of a dead-lettered event can't be parsed.
+
+    The collection then comes from the subject `cs_deadletter.<collection>`, and the document's
+    `_id` from the payload.
+    """
     message = _refused(Encoder(stream="cs").encode(_change(), "users"))
     template = SubjectTemplate(template)
     read = StreamSubjects("cs", [template], lambda _: template).read
@@ -88,7 +100,10 @@ def test_a_dead_letter_still_identifies_its_document_after_the_subject_template_
 
 @pytest.mark.parametrize("document_id", ["x" * 5000, object()])
 def test_looking_up_the_document_of_a_dead_letter_without_an_id_raises_an_error(document_id):
-    """An id that is too long or can't be encoded is omitted, and must not be read as null."""
+    """A dead letter omits the document's `_id` if the `_id` is too long or can't be encoded.
+
+    Retrying that dead letter must fail, instead of using the document whose `_id` is null.
+    """
     encoder = Encoder(stream="cs")
     change = _change(document_id=document_id)
     event = encoder.encode_or_dead_letter(change, "users")

@@ -36,7 +36,11 @@ _OLD_PORT = _config("127.0.0.1:1", 1)
     ids=["new", "starting", "closing connections", "starting on another port"],
 )
 def test_replica_set_configuration_is_retried_until_mongod_confirms_it(answers):
-    """A mongod that has just started may drop connections or wrongly report no configuration."""
+    """`mnc up` starts a local mongod and initiates a replica set on it.
+
+    A mongod that has just started may drop connections or wrongly report that it has no
+    configuration.
+    """
     left = iter(answers)
     sent = []
 
@@ -63,7 +67,10 @@ def fill(folder):
 
 
 def test_reset_removes_the_data(tmp_path):
-    """With `reset`, the servers' data and the log are deleted. Without it, the data is kept."""
+    """`mnc up --reset` deletes the log and the data of the local MongoDB and NATS servers.
+
+    Without `--reset`, the data is kept between runs.
+    """
     with open_data_folder(tmp_path, reset=False) as folder:
         fill(folder)
     with open_data_folder(tmp_path, reset=False) as folder:
@@ -77,7 +84,7 @@ def test_reset_removes_the_data(tmp_path):
 
 @pytest.mark.parametrize("reset", [False, True])
 def test_a_non_empty_data_folder_that_mnc_did_not_create_is_rejected(tmp_path, *, reset):
-    """The folder's contents are left untouched, even with `reset`."""
+    """`mnc up --data-dir` leaves the contents of such a folder untouched, even with `--reset`."""
     (tmp_path / "mongod").mkdir()
     with pytest.raises(ConfigError) as refused, open_data_folder(tmp_path, reset=reset):
         raise AssertionError

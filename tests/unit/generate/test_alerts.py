@@ -438,7 +438,11 @@ def _expect(test, alert, minute, *, count):
 @pytest.mark.parametrize("is_reduced", [False, True], ids=["all", "problems"])
 @virtual_time
 async def test_the_same_alerts_fire_with_full_and_reduced_metrics(is_reduced, tmp_path):
-    """`promtool` evaluates an instance's real metrics. Aggregated series cause no extra alerts."""
+    """`promtool` evaluates the alert rules on an instance's metrics, in both HTTP_METRICS modes.
+
+    With HTTP_METRICS=problems, only collections with a problem get their own Prometheus series, and
+    the others are summed. The same alerts must fire as when every collection has its own series.
+    """
     behaviours = {it.__name__: it for it in _BEHAVIOURS}
     expected = [(alert, it.__name__) for it, alert in _BEHAVIOURS.items() if alert]
     test = _firing_test("one of each", await _scraped(behaviours, is_reduced=is_reduced), expected)
@@ -459,10 +463,10 @@ async def test_the_same_alerts_fire_with_full_and_reduced_metrics(is_reduced, tm
 async def test_alerts_still_fire_when_failing_collections_exceed_the_series_limit(
     monkeypatch, tmp_path
 ):
-    """With reduced metrics, only a limited number of collections get their own series.
+    """Five collections have the same problem, but only two may have their own Prometheus series.
 
-    A collection keeps its series while an alert is pending, and serious problems displace minor
-    ones.
+    HTTP_METRICS=problems imposes such a limit. The two must keep their series long enough for the
+    alert to fire. A collection with a serious problem takes the place of one with a minor problem.
     """
     monkeypatch.setattr("mnc.telemetry.reduced_metrics.MAX_NAMED", 2)
     tests = []
@@ -482,7 +486,11 @@ async def test_alerts_still_fire_when_failing_collections_exceed_the_series_limi
 
 @virtual_time
 async def test_the_dashboard_shows_the_totals_of_all_instances(tmp_path):
-    """With reduced metrics, healthy collections are summed into one line labelled `all others`."""
+    """The Grafana dashboard's queries sum the metrics of two instances.
+
+    With HTTP_METRICS=problems, healthy collections have no series of their own, and appear as one
+    line labelled `all others`.
+    """
     scraped = await _scraped({"a": _busy, "b": _busy, "c": _stopped}, is_reduced=True)
     series = {
         name.replace("{", f'{{pod="{pod}",'): values

@@ -19,7 +19,11 @@ def _generators(monkeypatch, tmp_path):
 
 
 def test_a_failing_generator_does_not_stop_the_others(tmp_path):
-    """A contributor without npm can still regenerate the chart."""
+    """`python -m generate` rebuilds the repository's generated files, with one generator per kind.
+
+    If one generator fails because npm is missing, the Helm chart's files are still written, and the
+    exit code is 1.
+    """
     result = CliRunner().invoke(command.main)
     assert result.exit_code == 1
     assert "types: npm is not on PATH" in result.output
@@ -27,6 +31,9 @@ def test_a_failing_generator_does_not_stop_the_others(tmp_path):
 
 
 def test_a_single_generator_can_be_run_by_name():
-    """The first run writes the file, and the second run reports that it is up to date."""
+    """`python -m generate chart` regenerates only the files of the Helm chart.
+
+    The first run writes the file, and the second run reports that it is up to date.
+    """
     assert CliRunner().invoke(command.main, ["chart"]).output == "chart: wrote a.yaml\n"
     assert CliRunner().invoke(command.main, ["chart"]).output == "chart: up to date\n"

@@ -86,7 +86,10 @@ def other(direction):
 
 @EACH_WAY
 async def test_the_delay_and_throttle_faults_slow_down_traffic(link, direction):
-    """Each fault is injected in one direction, and traffic still flows in the other."""
+    """The fault injection proxy can add latency to, or limit the bandwidth of, a TCP connection.
+
+    Each fault is injected in one direction, and traffic still flows in the other.
+    """
     pair = await link.connect()
     source, sink = pair.ends(direction)
     for fault, at_least_s in (
@@ -108,7 +111,11 @@ async def test_the_delay_and_throttle_faults_slow_down_traffic(link, direction):
 async def test_the_swallow_fault_drops_bytes_and_healing_resets_the_affected_connections(
     link, direction
 ):
-    """A connection must never continue after a gap. A connection that lost no bytes stays open."""
+    """The fault injection proxy silently discards TCP data from a `Swallow` until the next `Heal`.
+
+    A connection that lost bytes is then reset, because real TCP never continues after a gap. A
+    connection that lost no bytes stays open.
+    """
     pair, idle = await link.connect(), await link.connect()
     link.proxy.inject(faults.Swallow(directions=(direction,)))
     assert await pair.is_held(direction)
@@ -121,7 +128,10 @@ async def test_the_swallow_fault_drops_bytes_and_healing_resets_the_affected_con
 
 @pytest.mark.parametrize("cut", [False, True])
 async def test_the_refuse_fault_rejects_new_connections_until_it_is_healed(link, cut):
-    """Existing connections are reset only with `cut=True`."""
+    """The fault injection proxy rejects new TCP connections from a `Refuse` until the next `Heal`.
+
+    `Refuse(cut=True)` also resets the existing connections, which otherwise keep working.
+    """
     pair = await link.connect()
     link.proxy.inject(faults.Refuse(cut=cut))
     with pytest.raises(OSError, match="all attempts to connect"):

@@ -23,7 +23,11 @@ def _limits(size, *, mongo_s=0.001, nats_s=0.001, each_s=8e-5, each_bytes=800, *
 @pytest.mark.parametrize("is_brief", [False, True])
 @pytest.mark.parametrize("distance", [{"mongo_s": 0.04}, {"nats_s": 0.04}])
 def test_snapshot_chunks_grow_to_amortize_network_latency(distance, is_brief):
-    """With 40 ms to MongoDB or NATS, round trips add less than 35% to the processing time."""
+    """A snapshot reads a collection in chunks, and each chunk costs round trips to the servers.
+
+    With 40 ms to MongoDB or NATS, chunks become so large that round trips add less than 35% to the
+    processing time.
+    """
     limits = _limits(ChunkSize(), is_brief=is_brief, **distance)
     assert len(limits) * 0.04 < 0.35 * sum(limits) * 8e-5
 
@@ -32,18 +36,27 @@ def test_snapshot_chunks_grow_to_amortize_network_latency(distance, is_brief):
 def test_snapshot_chunks_are_limited_in_duration_so_that_live_changes_are_not_delayed(
     mongo_s, longest_s
 ):
+    """A collection's live changes wait while a snapshot reads and publishes one chunk of documents.
+
+    While changes are arriving, a chunk is sized to take under 60 ms, or under 450 ms if MongoDB is
+    distant.
+    """
     limits = _limits(ChunkSize(), mongo_s=mongo_s, each_s=0.001, is_brief=True)
     assert max(limits) * 0.001 < longest_s
 
 
 @pytest.mark.parametrize("each_bytes", [20, 800, 100_000, 1_000_000])
 def test_snapshot_chunks_stay_within_the_memory_limit_at_high_latency(each_bytes):
+    """With a distant MongoDB, a snapshot reads more documents at once, as far as memory allows."""
     limits = _limits(ChunkSize(), mongo_s=1, each_bytes=each_bytes)
     assert max(limits[1:]) * (each_bytes + 1000) <= _MAX_BYTES
 
 
 def test_snapshot_chunks_reach_a_full_batch_even_without_network_latency():
-    """Each chunk has a fixed CPU cost, so smaller chunks would be wasteful."""
+    """Even with zero latency, a snapshot reads enough documents at once to fill a NATS batch.
+
+    Each such chunk of documents has a fixed CPU cost, so smaller chunks would be wasteful.
+    """
     assert max(_limits(ChunkSize(), mongo_s=0, nats_s=0)) == MAX_BATCH_SIZE
 
 

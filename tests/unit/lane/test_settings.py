@@ -34,7 +34,10 @@ def _lane_settings(**variables):
 
 @pytest.mark.parametrize("value", ["deadletter", "stop"])
 def test_a_poison_event_is_dead_lettered_or_raises_as_configured(value):
-    """PUBLISH_ON_POISON applies both to events that JetStream rejects and to unencodable events."""
+    """A poison event is one that can't be encoded, or that JetStream rejects.
+
+    PUBLISH_ON_POISON=deadletter turns the event into a dead letter, and `stop` raises an error.
+    """
     settings = _lane_settings(PUBLISH_ON_POISON=value)
     assert settings.remedies(_USERS).poison == value
     if value == "stop":
@@ -69,7 +72,11 @@ def test_a_collection_uses_the_stream_that_its_config_section_names(tmp_path):
 def test_the_policy_for_lost_oplog_history_is_derived_from_two_settings(
     snapshot, history, expected
 ):
-    """MONGO_ON_HISTORY_LOST applies, except that MONGO_SNAPSHOT=when_needed overrides `stop`."""
+    """MONGO_ON_HISTORY_LOST decides what happens when a collection's position has left the oplog.
+
+    There is one exception: if its value is `stop` and MONGO_SNAPSHOT=when_needed, mnc takes a
+    snapshot instead of stopping.
+    """
     settings = _settings(MONGO_SNAPSHOT=snapshot, MONGO_ON_HISTORY_LOST=history)
     assert settings.for_collection(_USERS).lost_history == expected
 
@@ -79,7 +86,11 @@ def test_the_policy_for_lost_oplog_history_is_derived_from_two_settings(
     [{"MONGO_MASK_KEY": "l" * 16}, {"MONGO_EXCLUDE_FIELDS": "ssn"}, {"MONGO_INCLUDE_FIELDS": "a"}],
 )
 def test_changing_the_mask_key_or_field_filters_changes_the_settings_digest(other):
-    """A new digest rebuilds the key-value bucket, to remove old hashes and newly hidden fields."""
+    """`mnc` hashes the settings with which it mirrors a collection into a key-value bucket.
+
+    When that hash changes, the bucket is rebuilt. Otherwise the bucket would keep fields that are
+    now excluded, or values masked with the old MONGO_MASK_KEY.
+    """
     usual = {"NATS_KV_BUCKET": "{collection}", "NATS_PAYLOAD": "document"}
     usual |= {"MONGO_SNAPSHOT": "when_needed", "MONGO_MASK_FIELDS": "a:hash"}
     usual |= {"MONGO_MASK_KEY": "k" * 16}
@@ -88,7 +99,11 @@ def test_changing_the_mask_key_or_field_filters_changes_the_settings_digest(othe
 
 
 def test_a_collection_added_with_a_new_config_section_requires_a_restart():
-    """The running process hasn't loaded the section, and would publish the fields that it hides."""
+    """Reloading the config file updates the watch list, but not the `[[collections]]` sections.
+
+    Here a reload adds `customers` together with a section that excludes `ssn`. Starting that
+    collection without a restart would publish `ssn`.
+    """
     before = _settings()
     after = Settings(
         mongo_uri=before.mongo_uri,

@@ -57,7 +57,11 @@ def decided(found, *, oldest=0):
     ],
 )
 def test_a_migrated_collection_resumes_after_its_last_published_event(found, oldest, start):
-    """If the stream or the oplog lacks that event, the old connector's newest token is used."""
+    """`mnc migrate` chooses where mnc starts when it takes over from a previous connector.
+
+    If the collection's last event isn't in the stream or has left the oplog, the previous
+    connector's newest resume token is used instead.
+    """
     decision = decided(found, oldest=oldest)
     assert decision.token == token(start)
 
@@ -77,7 +81,11 @@ def test_a_migrated_collection_resumes_after_its_last_published_event(found, old
     ],
 )
 def test_a_migration_that_could_lose_events_is_rejected(found, words):
-    """The operator has to decide, and is given the reason and a remedy."""
+    """`mnc migrate` chooses where mnc starts when it takes over from a previous connector.
+
+    If that connector's resume tokens are missing, unreadable or older than the oplog, for example,
+    the command reports the reason and a remedy instead of guessing.
+    """
     decision = decided(found, oldest=5 if words == "gone" else 0)
     assert decision.word == "refuse"
     assert words in decision.found
@@ -85,7 +93,11 @@ def test_a_migration_that_could_lose_events_is_rejected(found, words):
 
 
 def test_migration_is_rejected_if_the_existing_position_is_in_the_future():
-    """Such a position comes from another MongoDB deployment, and so may the stream."""
+    """`mnc migrate` finds that mnc already has a position later than MongoDB's current time.
+
+    Such a position must come from another MongoDB deployment, so the user is advised to check
+    MONGO_URI.
+    """
     found = known(newest=3, own=6)
     future = PositionLostError("in the future", remedy="check MONGO_URI")
     assert decide(found, {token(6): future}) == Decision(
@@ -104,7 +116,11 @@ def test_migration_is_rejected_if_the_existing_position_is_in_the_future():
     ],
 )
 def test_migration_keeps_an_existing_position_that_loses_no_events(found):
-    """Running `mnc migrate` a second time therefore changes nothing."""
+    """`mnc migrate` chooses where mnc starts when it takes over from a previous connector.
+
+    If mnc already has a position that skips no unpublished event, that position is kept. Running
+    the command a second time therefore changes nothing.
+    """
     assert decided(found).word == "keep"
 
 
@@ -112,7 +128,11 @@ def test_migration_keeps_an_existing_position_that_loses_no_events(found):
 def test_migration_starts_within_the_oplog_and_repeats_nothing(
     newest, published, event, own, oldest
 ):
-    """For any known positions, the start is in the oplog and not before the stream's last event."""
+    """`mnc migrate` chooses where mnc starts when it takes over from a previous connector.
+
+    For random combinations of stored resume tokens, the chosen position is still in the oplog, and
+    is never before the last event in the stream.
+    """
     found = known(newest=newest, published=published, event=event, own=own)
     decision = decided(found, oldest=oldest)
     if decision.token is not None:

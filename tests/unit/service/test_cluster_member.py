@@ -41,14 +41,21 @@ class FakeDiscovery:
 
 
 def test_a_new_leader_keeps_assigned_collections_that_still_match_the_watch_list():
-    """The new leader hasn't discovered them yet, so it relies on its predecessor's assignments."""
+    """After a failover, the new leader may not yet have found all collections that match a glob.
+
+    The leader keeps the collections that its predecessor assigned, except those that are known to
+    be dropped or are no longer watched.
+    """
     watched = WatchedCollections(FakeDiscovery({"users"}, released={"orders_2"}), _KEYS)
     shared = {"users", "orders_1", "orders_2", "orders_old", "movies"}
     assert watched.given(shared) == {"users", "orders_1"}
 
 
 def test_the_leader_caches_the_list_of_collections_until_it_changes():
-    """Listing 20,000 collections on every poll would take 5% of a core."""
+    """The leader regularly checks which watched collections need an owner.
+
+    Rebuilding a list of 20,000 collections for every check would take 5% of a core.
+    """
     discovery = FakeDiscovery({"users"})
     watched = WatchedCollections(discovery, _KEYS)
     assert watched.given(set()) == watched.given({"users"}) == {"users"}
@@ -59,7 +66,11 @@ def test_the_leader_caches_the_list_of_collections_until_it_changes():
 
 
 def test_a_new_leader_checks_inherited_collections_in_batches_of_1000():
-    """Failover doesn't wait for all checks, but every dropped collection is eventually found."""
+    """A new leader checks whether the collections that its predecessor assigned have been dropped.
+
+    Checking only 1,000 per round keeps failover fast. After five rounds, all dropped collections
+    among 5,000 have been found.
+    """
     names = [f"orders_{number}" for number in range(5000)]
     discovery = FakeDiscovery(set(), released=set(names[::2]))
     watched = WatchedCollections(discovery, _KEYS)
@@ -71,9 +82,10 @@ def test_a_new_leader_checks_inherited_collections_in_batches_of_1000():
 
 
 def test_an_assignment_under_an_outdated_collection_name_is_ignored():
-    """Once `crm` is the default database, `crm.leads` is assigned under the name `leads`.
+    """An instance doesn't publish a collection that is assigned to it under an outdated name.
 
-    Honouring both names would give the collection two owners.
+    Names in assignments omit the default database, so when the database in MONGO_URI changes to
+    `crm`, `crm.leads` becomes `leads`. Honouring both names could give the collection two owners.
     """
     keys = AssignedKeys(_settings("crm", "leads,crm.fs.files,shop.leads"))
     assert keys.owned({"crm.leads": Epoch(1)}) == {}
@@ -97,7 +109,11 @@ def test_an_assignment_under_an_outdated_collection_name_is_ignored():
 def test_the_leader_withdraws_an_assignment_under_an_outdated_collection_name(
     collections, known, wanted
 ):
-    """Once `crm` is the default database, `crm.leads` is assigned under the name `leads`."""
+    """The leader stops assigning a collection under a name that the current settings don't use.
+
+    Names in assignments omit the default database, so when the database in MONGO_URI changes to
+    `crm`, `crm.leads` becomes `leads`.
+    """
     settings = _settings("crm", collections)
     discovery = FakeDiscovery(known, selections=settings.selections)
     watched = WatchedCollections(discovery, AssignedKeys(settings))
@@ -137,7 +153,10 @@ def status(name, **other):
 
 
 def test_the_status_of_a_remote_collection_comes_from_its_current_owner():
-    """Reports from other instances are outdated and ignored. Local collections aren't included."""
+    """An instance builds the cluster's status from what its peers report about their collections.
+
+    A report from a peer that no longer owns the collection is outdated, and is ignored.
+    """
     view = known_to_a(users=B, crm__users=C, orders=A)
     paused = status("crm.users", state="paused")
     answers = {B: [status("shop.users"), status("crm.users")], C: [paused]}
@@ -165,7 +184,11 @@ def test_a_collection_that_its_owner_does_not_report_yet_is_shown_as_starting():
 
 
 def test_a_collection_is_listed_once_after_the_default_database_changes():
-    """The collection is assigned both as `crm.leads` and as `leads`. The old name is ignored."""
+    """The status ignores a leftover assignment of a collection under its outdated name.
+
+    Names in assignments omit the default database, so when the database in MONGO_URI changes to
+    `crm`, `crm.leads` becomes `leads`. Both names can be assigned for a while.
+    """
     view, keys = known_to_a(crm__leads=B, leads=C), AssignedKeys(_settings("crm", "leads"))
     found = other_collections(view, {B: [], C: [status("crm.leads")]}, keys)
     assert list(found) == [status("crm.leads", owner="c")]

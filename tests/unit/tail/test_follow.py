@@ -54,7 +54,11 @@ async def test_a_long_outage_is_reported_once_for_each_reason(autojump_clock):
 
 
 async def test_an_outage_is_reported_again_when_its_cause_becomes_known(autojump_clock):
-    """The underlying connection error may only be available seconds after the first notice."""
+    """`mnc tail` first prints only that it is waiting for NATS.
+
+    When the underlying connection error becomes available seconds later, it prints a second notice
+    with that error.
+    """
     known_at = autojump_clock.current_time() + 3
 
     def last_error():

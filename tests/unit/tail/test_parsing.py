@@ -100,7 +100,7 @@ def test_json_output_contains_the_whole_event_on_one_line():
 
 
 def test_the_operation_comes_from_the_payload():
-    """A custom NATS_SUBJECT may omit the operation from the subject."""
+    """`mnc tail` shows the event's `operationType`, as a custom subject may omit the operation."""
     event = b'{"operationType": "delete"}'
     assert shown("cs.users.any.all", event) == ["users", "delete", "all", "-"]
 

@@ -55,7 +55,10 @@ async def test_a_stall_is_attributed_to_the_task_that_blocked_the_event_loop():
 
 
 def test_a_late_wakeup_from_io_is_not_attributed_to_any_task():
-    """Another thread that held the GIL may have delayed the event loop."""
+    """If the event loop's wait for I/O returns late, a stall is recorded, but no task is blamed.
+
+    No task was running at the time. The cause may be another thread that held the GIL.
+    """
     clock, lateness = _Clock(), []
     watch = EventLoopStallWatch(lateness.append, clock=clock)
     clock.now_s = 9
@@ -69,7 +72,10 @@ def test_a_late_wakeup_from_io_is_not_attributed_to_any_task():
 
 
 def test_only_the_longest_stall_of_each_time_window_is_recorded():
-    """A hundred iterations of the event loop in 0.1 s produce only two samples."""
+    """The metric of event loop delays gets one sample per time window, not one per iteration.
+
+    A hundred iterations in 0.1 s produce two samples, one of which is the slowest iteration.
+    """
     clock, lateness = _Clock(), []
     watch = EventLoopStallWatch(lateness.append, clock=clock)
     for turn in range(100):

@@ -129,7 +129,11 @@ async def test_lag_grows_while_publishing_fails(lane, lifecycle):
 async def test_an_idle_collection_reports_zero_lag_once_it_has_caught_up(
     lane, lifecycle, monkeypatch, read_s_ago, lag_s
 ):
-    """The lag of its last event, which may be a week old, would look like a current problem."""
+    """Lag is normally the time that the latest event took from MongoDB to the stream.
+
+    An idle collection would show that value indefinitely, so its lag becomes 0, unless events are
+    waiting or its change stream is behind.
+    """
     lifecycle.enter(Capturing())
     lane.published([event(1).replace(committed_at_s=time.time() - 120)], ack_s=0.1)
     assert lane.status()["lag_s"] == pytest.approx(120, abs=60)
@@ -203,9 +207,10 @@ async def test_a_snapshot_reports_its_progress_in_the_status_and_the_log(lane, l
 
 @virtual_time
 async def test_lossy_decoding_is_logged_at_most_once_a_minute_per_cause(lane):
-    """Each warning counts the events with duplicate fields or bad UTF-8 since the last warning.
+    """BSON with duplicate field names or invalid UTF-8 can't be decoded exactly, so mnc warns.
 
-    Missing documents aren't logged, and only have a metric.
+    Each warning counts the affected events since the previous one. An event that merely lacks its
+    `fullDocument` causes no warning.
     """
     with capture_logs() as logs:
         for _ in range(100):
@@ -237,7 +242,11 @@ def _value(metrics, name):
 
 
 def test_a_closed_collection_loses_its_gauges_but_keeps_its_counters_for_an_hour():
-    """If the collection is reopened within that hour, its counters continue from their values."""
+    """A collection is closed when an instance stops publishing it, as after a reassignment.
+
+    If the collection returns to the instance within an hour, its Prometheus counters continue from
+    their previous values.
+    """
     now = 0.0
     metrics = Metrics(clock=lambda: now)
     lanes = LaneTelemetries(metrics)
@@ -267,7 +276,11 @@ def test_a_closed_collection_loses_its_gauges_but_keeps_its_counters_for_an_hour
 
 
 def test_a_late_state_change_does_not_recreate_the_metrics_of_a_removed_collection():
-    """A recreated gauge would never be removed, and would report the collection as stopped."""
+    """A lane may still report a state change after its dropped collection's metrics were removed.
+
+    If that report recreated a gauge, the gauge would never be removed, and would show the
+    collection as stopped.
+    """
     lanes = LaneTelemetries(metrics := Metrics())
     lane = lanes.open(lifecycle := Lifecycle(NAMESPACE))
     lanes.close(NAMESPACE, is_released=True)
@@ -277,7 +290,10 @@ def test_a_late_state_change_does_not_recreate_the_metrics_of_a_removed_collecti
 
 
 def test_the_telemetry_of_an_idle_collection_takes_less_than_4_kb():
-    """With 20,000 collections, each may use 25 KB, and its pipeline needs most of that."""
+    """To support 20,000 collections, mnc may use about 25 KB of memory for each.
+
+    The lane needs most of that amount, which leaves little for metrics and status.
+    """
     lifecycles, lanes = Lifecycles(), LaneTelemetries(Metrics())
     with capture_logs() as lines:
         tracemalloc.start()
@@ -296,7 +312,10 @@ def test_the_telemetry_of_an_idle_collection_takes_less_than_4_kb():
 
 
 def test_counters_of_closed_collections_expire_even_without_scrapes():
-    """Only the counters of collections that were closed in the last hour remain."""
+    """An instance keeps a collection's counters for an hour after it stops publishing it.
+
+    Older counters must be freed even if Prometheus never scrapes the instance.
+    """
     now = 0.0
     metrics = Metrics(clock=lambda: now)
     lanes = LaneTelemetries(metrics)
@@ -325,7 +344,11 @@ def _drop_untold(lifecycles, lanes, name):
 
 @virtual_time
 async def test_the_alerting_counters_of_a_dropped_collection_are_kept_for_an_hour(lifecycles):
-    """The collection is removed within seconds, before Prometheus could scrape those counters."""
+    """Counters that trigger alerts, such as the number of dead letters, outlive their collection.
+
+    The other metrics of a dropped collection are removed within seconds. If these counters were
+    too, Prometheus could miss their last increase, and no alert would fire.
+    """
     metrics = Metrics(clock=trio.current_time)
     lanes = LaneTelemetries(metrics)
     lane = lanes.open(lifecycles.open(NAMESPACE))
@@ -351,7 +374,11 @@ async def test_the_alerting_counters_of_a_dropped_collection_are_kept_for_an_hou
 
 @virtual_time
 async def test_a_recreated_collection_keeps_the_warning_about_its_unpublished_drop(lifecycles):
-    """Consumers never saw the drop, so they still hold the old collection's documents."""
+    """If `drop` isn't a watched operation, the status warns when a collection is dropped.
+
+    Recreating the collection doesn't clear the warning, because consumers never saw the drop and
+    still hold the old documents.
+    """
     lanes = LaneTelemetries(Metrics())
     _drop_untold(lifecycles, lanes, "users")
     assert lanes.open(lifecycles.open(NAMESPACE)).status()["untold"]["drop"] == 1
@@ -362,7 +389,11 @@ async def test_a_recreated_collection_keeps_the_warning_about_its_unpublished_dr
 async def test_warnings_are_kept_only_for_the_most_recently_dropped_collections(
     lifecycles, monkeypatch
 ):
-    """Memory must stay bounded, however many tenants come and go within the hour."""
+    """If a collection's drop isn't published, the status and a metric report that for an hour.
+
+    The number of such entries is limited, so that memory stays bounded however many collections are
+    dropped.
+    """
     monkeypatch.setattr("mnc.telemetry.metrics._MAX_KEPT", 120)
     lanes = LaneTelemetries(metrics := Metrics())
     with capture_logs():
@@ -386,7 +417,11 @@ def _count(metrics, collection):
 
 @pytest.mark.parametrize("by", ["lane", "discovery"])
 def test_skipping_lost_changes_is_logged_and_counted_per_collection(by):
-    """The report is the same whether the collection's pipeline or discovery detects the gap."""
+    """When mnc skips changes that have left the oplog, it logs the period and counts the gap.
+
+    The report is the same for a lane whose position was lost, and for a new collection that was
+    found by a glob only after its first changes had left the oplog.
+    """
     metrics, users = Metrics(), Namespace(database="shop", collection="users")
     with capture_logs() as lines:
         if by == "lane":
@@ -403,7 +438,11 @@ def test_skipping_lost_changes_is_logged_and_counted_per_collection(by):
 
 
 def test_a_gap_in_collection_discovery_is_logged_and_counted():
-    """The gap affects the whole database, so the metric's `collection` label is empty."""
+    """The change stream that finds new collections for globs has fallen out of the oplog window.
+
+    Collections that were created and dropped in the skipped period are missed. The gap concerns the
+    whole database, so the metric's `collection` label is empty.
+    """
     metrics = Metrics()
     discovery = DiscoveryTelemetry("shop", metrics)
     assert _count(metrics, "") == 0
@@ -457,7 +496,11 @@ async def test_the_status_shows_the_latest_checkpoint_error(lane):
 
 @virtual_time
 async def test_lag_is_measured_by_the_clock_of_mongodb(lane, lifecycle):
-    """With a skewed local clock, the reported lag would contradict the `lag_high` health check."""
+    """A paused collection's lag is MongoDB's current time minus the time of its position.
+
+    The local clock may be skewed, and would give a lag that contradicts the health check for high
+    lag.
+    """
     lifecycle.stays_at(ResumeToken.before(1000))
     lifecycle.enter(Paused())
     assert lane.status(mongo_now_s=1090)["lag_s"] == pytest.approx(90, abs=1)

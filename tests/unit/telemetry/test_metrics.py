@@ -154,7 +154,11 @@ def test_the_activity_of_a_collection_is_recorded_in_its_own_series():
 
 
 def test_the_publishing_mode_and_the_byte_budget_are_exported():
-    """The active mode's gauge is 1. In-flight bytes are exported together with their limit."""
+    """Metrics show how each stream is written, and how much memory unpublished events take.
+
+    `mnc_publish_mode` has a series for each way of writing, such as atomic batches, and is 1 only
+    for the one in use. `mnc_inflight_bytes` is exported together with its limit.
+    """
     shown = exposed(_exercised())
     assert 'mnc_publish_mode{mode="chained",stream="cs"} 1.0' in shown
     assert 'mnc_publish_mode{mode="atomic",stream="cs"} 0.0' in shown
@@ -163,7 +167,7 @@ def test_the_publishing_mode_and_the_byte_budget_are_exported():
 
 
 def test_a_large_scrape_is_rendered_in_small_pieces():
-    """With 1,000 collections, other tasks can still run after every 500 lines."""
+    """The metrics of 1,000 collections are rendered 500 lines at a time, so other tasks can run."""
     metrics = Metrics()
     lanes, telemetries = Lifecycles(), LaneTelemetries(metrics)
     for number in range(1000):

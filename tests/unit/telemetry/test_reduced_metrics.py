@@ -50,7 +50,11 @@ async def test_healthy_collections_only_appear_in_totals():
 
 @virtual_time
 async def test_a_collection_has_its_own_series_only_while_it_has_a_problem():
-    """A new counter is first exported as 0, because `rate()` ignores a series' initial value."""
+    """With HTTP_METRICS=problems, a lagging or paused collection gets its own Prometheus series.
+
+    A counter in such a new series is first exported as 0, because Prometheus' `rate()` would
+    otherwise miss its first increase.
+    """
     instance = Instance(is_reduced=True)
     late, paused, _ = map(instance.open, ["late", "paused", "healthy"])
     late.publish()
@@ -69,7 +73,11 @@ async def test_a_collection_has_its_own_series_only_while_it_has_a_problem():
 
 @virtual_time
 async def test_the_output_is_bounded_if_every_collection_has_every_problem(monkeypatch):
-    """An outage of NATS must not multiply the series, just when Prometheus is needed."""
+    """With HTTP_METRICS=problems, the number of collections with their own series is capped.
+
+    Otherwise a NATS outage, which affects every collection, would flood Prometheus just when it is
+    needed.
+    """
     monkeypatch.setattr("mnc.telemetry.reduced_metrics.MAX_NAMED", 5)
     lines = []
     for collections in (10, 500):
@@ -95,7 +103,7 @@ async def test_the_output_is_bounded_if_every_collection_has_every_problem(monke
 async def test_the_dead_letter_counter_of_a_dropped_collection_is_kept_for_an_hour(
     is_scraped_first,
 ):
-    """The alert needs the collection's name, although the collection is gone."""
+    """The dead letter alert must still be able to fire and to name the dropped collection."""
     instance = Instance(is_reduced=True)
     lane = instance.open("users")
     lane.publish_dead_letter()
@@ -111,7 +119,12 @@ async def test_the_dead_letter_counter_of_a_dropped_collection_is_kept_for_an_ho
 @pytest.mark.parametrize("seed", range(3))
 @virtual_time
 async def test_every_published_batch_is_counted_in_exactly_one_series(seed, monkeypatch):
-    """Reassigned or dropped collections and aborted scrapes neither lose nor duplicate counts."""
+    """A batch is counted either in its collection's own series or in a shared total, never in both.
+
+    With HTTP_METRICS=problems, only collections with a problem get their own Prometheus series, and
+    the others are summed. No count is lost or duplicated when a collection moves between the two,
+    is reassigned or dropped, or when a scrape is aborted.
+    """
     monkeypatch.setattr("mnc.telemetry.reduced_metrics.MAX_NAMED", 2)
     choose, instance = random.Random(seed), Instance(is_reduced=True)
     lanes, batches, increase, before = {}, 0, 0, {}

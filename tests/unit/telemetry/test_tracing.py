@@ -119,7 +119,10 @@ def by_name(spans):
 
 
 def test_the_publish_span_is_a_child_of_the_batch_span(lane, spans):
-    """The checkpoint span has no parent, because one checkpoint covers many batches."""
+    """In OpenTelemetry traces, `mnc.publish` is nested in the `mnc.batch` span of the same events.
+
+    The `mnc.checkpoint` span has no parent, because one checkpoint write covers many batches.
+    """
     published = events(1, 3)
     with lane.batch(published), lane.publish(published):
         pass

@@ -36,18 +36,31 @@ def _info(config, *, created="2025-01-01T00:00:00Z", first_ts="2025-01-01T11:30:
 def test_verify_assumes_expired_events_only_if_a_stream_limit_could_have_removed_them(
     config, link, expected
 ):
-    """For example, a size limit removes events with `discard: old`, but not with `discard: new`."""
+    """`mnc verify` compares each document in MongoDB with its latest event in the stream.
+
+    A document may have no event because retention removed it, but only some limits can do that. For
+    example, a size limit removes events with `discard: old`, but not with `discard: new`.
+    """
     assert horizon(_info(config), has_id=True, first_seq=_OLDEST, link=link) == expected
 
 
 def test_the_age_of_a_restored_stream_is_taken_from_its_oldest_message():
-    """The stream's creation time is recent, but events may still have expired through `max_age`."""
+    """`mnc verify` uses a stream's age to decide whether `max_age` may have removed events.
+
+    A stream that was restored from a backup has a recent creation time, which would wrongly suggest
+    that no event can have expired yet.
+    """
     times = {"created": "2025-01-01T11:59:00Z", "first_ts": "2025-01-01T10:00:00Z"}
     info = _info({"max_age": _HOUR_NS}, **times)
     assert horizon(info, has_id=True, first_seq=_OLDEST, link=None) == _OLDEST
 
 
 def test_any_event_may_have_expired_if_documents_share_a_subject_with_a_message_limit():
-    """`max_msgs_per_subject` may remove an update while the document's older insert remains."""
+    """`mnc verify` normally assumes that retention removes only the stream's oldest events.
+
+    That is false with `max_msgs_per_subject` if subjects have no document id. Other documents'
+    updates can push out a document's latest update, while its older insert remains on another
+    subject.
+    """
     info = _info({"max_msgs_per_subject": 10})
     assert horizon(info, has_id=False, first_seq=_OLDEST, link=0) == math.inf

@@ -63,7 +63,11 @@ def _read(operation, settings, *, rewrite=lambda payload: payload, **fields):
 
 @_EACH_FORM
 def test_verify_reads_the_same_document_from_insert_update_and_snapshot_events(settings):
-    """The three events agree in every payload format, and a delete marks the document as gone."""
+    """`mnc verify` extracts a document's id and content from its event, to compare with MongoDB.
+
+    In every NATS_PAYLOAD format, the three kinds of event give the same result, and a delete event
+    marks the document as gone.
+    """
     ann = {"documentKey": {"_id": 1.0}, "fullDocument": {"_id": 1.0, "name": "Ann"}}
     read, updated, inserted = (_read(it, settings, **ann) for it in ("read", "update", "insert"))
     assert read.key == updated.key == inserted.key == "1"
@@ -104,13 +108,17 @@ def test_verify_ignores_differences_in_json_formatting():
 
 @_EACH_FORM
 def test_a_drop_event_refers_to_no_document(settings):
-    """A drop must not be mistaken for a change to the document whose `_id` is null."""
+    """`mnc verify` must not read a collection drop as a change to the document with `_id` null."""
     version = _read("drop", settings)
     assert (version.operation, version.key) == ("drop", None)
 
 
 def test_an_update_without_a_post_image_leaves_the_document_content_unknown():
-    """`mnc verify` records a reason in place of the content, and doesn't assume a delete."""
+    """`mnc verify` compares each document in MongoDB with its latest event in the stream.
+
+    If that event is an update without `fullDocument`, the content can't be compared, but the
+    document must not be treated as deleted.
+    """
     key = {"documentKey": {"_id": 1}}
     assert isinstance(_read("update", {}, **key).content, str)
     required = {"MONGO_FULL_DOCUMENT": "whenAvailable"}
@@ -119,7 +127,11 @@ def test_an_update_without_a_post_image_leaves_the_document_content_unknown():
 
 @pytest.mark.parametrize("payload", [b"", b"hello", b"[1]", b"{}"])
 def test_a_malformed_payload_leaves_the_document_content_unknown(payload):
-    """A message from another publisher must not abort `mnc verify`."""
+    """If a payload isn't a valid event, `mnc verify` records the content as unknown and continues.
+
+    Such a message may come from another publisher. The document's id is still read from the
+    subject.
+    """
     own = load_settings(_ENVIRON).for_collection(NAMESPACE)
     version = MessageReader(own, SubjectTemplate()).read("cs.users.insert.1", {}, payload)
     assert version.key == "1"
@@ -143,12 +155,20 @@ def test_a_malformed_payload_leaves_the_document_content_unknown(payload):
 def test_verify_classifies_a_document_as_equal_changed_missing_extra_or_unknown(
     stored, content, result
 ):
-    """If the content is unknown in the stream or in MongoDB, existence is still compared."""
+    """`mnc verify` compares each document in MongoDB with its latest event in the stream.
+
+    `missing` means that only MongoDB has the document, and `extra` that only the stream has it.
+    Both are detected even if the document's content can't be determined.
+    """
     assert judge(stored, content) == result
 
 
 def test_verify_matches_documents_to_messages_by_id_and_content(tmp_path):
-    """Each of 1,301 documents is compared individually, including two that share an id."""
+    """A document in MongoDB matches only if the stream has a message with the same id and content.
+
+    The test passes 1,301 documents to `mnc verify`'s lookup at once. Two have the same id but
+    different content, and only the one that equals the message matches.
+    """
     with VerificationState.open(tmp_path / "state.db", identity="test") as state:
         versions = [
             (StreamSeq(number), Version("insert", str(number), b"%d" % number))

@@ -155,7 +155,10 @@ def test_an_instance_level_warning_is_not_counted_as_an_error():
 
 
 def test_many_problems_of_one_kind_do_not_crowd_out_other_kinds():
-    """The list of 50 consumer problems is truncated, so a settings mismatch is still shown."""
+    """The web UI shows only a limited number of problems of each kind.
+
+    With 50 problems about consumers, a single problem about differing settings is still shown.
+    """
     problems = [Problem(Kind.CONSUMER_LOST_EVENTS, str(number)) for number in range(50)]
     seen = look(troubles=[*map(as_trouble, [Problem(Kind.SETTINGS_DIFFER), *problems])])
     assert [it["code"] for it in seen["troubles"]][-2:] == [
