@@ -10,7 +10,10 @@ def test_no_item_of_the_public_interface_has_disappeared_or_changed_its_type():
 
 
 def test_every_recorded_interface_item_is_covered_by_a_compatibility_check():
-    """The checks select items by prefix, so an item with an unknown prefix would be skipped."""
+    """Each line of interface.txt, the list of mnc's public names, is checked against the code.
+
+    Each check selects its lines by prefix, so a line with an unknown prefix would never be checked.
+    """
     prefixes = (*declared.PREFIXES, *observed.PREFIXES)
     assert [item for item in read_record() if not item.startswith(prefixes)] == []
 

@@ -21,6 +21,7 @@ def test_every_setting_has_a_test_on_real_servers():
 
 
 def test_skipped_tests_and_helpers_do_not_count_as_coverage_of_a_setting():
+    """Each setting needs a test marked `@pytest.mark.setting`, and that test must really run."""
     source = """
 @pytest.mark.setting("A", "B")
 def test_runs(): ...

@@ -29,6 +29,10 @@ def test_tests_skip_for_a_missing_tool_only_through_the_shared_helper():
 def test_a_missing_program_or_commit_fails_a_test_in_ci_and_skips_it_elsewhere(
     monkeypatch, require, value, outcome
 ):
+    """Some tests need an external program, or the git commit of an earlier mnc version.
+
+    A developer may lack these, but CI must not pass by skipping such tests.
+    """
     monkeypatch.setenv("MNC_REQUIRE_TOOLS", value)
     with pytest.raises((pytest.skip.Exception, pytest.fail.Exception)) as caught:
         require("does-not-exist")

@@ -75,6 +75,12 @@ from script import FOLDER, start_module, start_script, start_server
     ],
 )
 def test_a_test_counts_as_internal_by_what_it_and_its_helpers_use(body, is_internal, tmp_path):
+    """Tests are classified as black-box or internal by analysing their source code.
+
+    `.scripts/compatibility` runs the last release's tests against the current code. It leaves out
+    internal tests, such as those that patch mnc's modules, because a harmless refactoring could
+    break them.
+    """
     (tmp_path / "helpers.py").write_text(_HELPERS)
     (tmp_path / "script.py").write_text(_SCRIPT)
     (tmp_path / "example.py").write_text(f"{_IMPORTS}\ndef test(): {body}")

@@ -68,7 +68,11 @@ def _expect_failure(checkout, test, error="assert 1 == 2"):
 
 
 def test_a_fault_in_any_current_program_fails_the_old_tests(checkout, tmp_path):
-    """If the release's own programs ran instead, its tests would pass whatever we broke."""
+    """Breaking each current program on purpose makes a test of the last release fail.
+
+    `.scripts/compatibility` runs the last release's tests against the current code. If it ran that
+    release's own programs by mistake, the tests would pass whatever we broke.
+    """
     for name, text in _BROKEN_FILES.items():
         (checkout / name).write_text(text)
     report = tmp_path / "report.xml"
@@ -86,14 +90,22 @@ def test_a_fault_in_any_current_program_fails_the_old_tests(checkout, tmp_path):
 
 
 def test_the_script_exits_if_mnc_is_imported_from_another_checkout(checkout):
-    """An environment may have the `mnc` of another checkout installed."""
+    """`.scripts/compatibility` must test the code of the git checkout that it belongs to.
+
+    If the Python environment has another checkout's `mnc` installed, it would test the wrong code.
+    """
     done = _run(checkout, "-n0", _WRONG_USAGE, installed=ROOT)
     assert done.returncode == 1
     assert "instead of this checkout" in done.stdout
 
 
 def test_an_expected_failure_must_fail_with_the_listed_error(checkout):
-    """An entry of expected_failures.toml that matched any result would hide the next break."""
+    """A test listed in expected_failures.toml fails the run if it passes or has another error.
+
+    `.scripts/compatibility` runs the last release's tests against the current code. The TOML file
+    lists the tests that a deliberate change breaks. An entry that accepted any result would hide an
+    accidental break.
+    """
     _expect_failure(checkout, _WRONG_USAGE.partition("[")[0])
     done = _run(checkout, "-n0", _WRONG_USAGE)
     assert (done.returncode, "XPASS(strict)" in done.stdout) == (1, True), done.stdout
@@ -106,7 +118,11 @@ def test_an_expected_failure_must_fail_with_the_listed_error(checkout):
 
 
 def test_an_expected_failure_that_matches_no_test_fails_the_run(checkout):
-    """Only pytest's workers collect the tests, so they have to report the stale entry."""
+    """An entry of expected_failures.toml that names a nonexistent test is reported as an error.
+
+    `.scripts/compatibility` runs the last release's tests against the current code. The TOML file
+    lists the tests that a deliberate change breaks.
+    """
     _expect_failure(checkout, "tests/gone.py::test_gone")
     done = _run(checkout, "-n1", "-k", "test_wrong_usage_is_2 and args0")
     assert done.returncode == 1, done.stdout
@@ -115,7 +131,12 @@ def test_an_expected_failure_that_matches_no_test_fails_the_run(checkout):
 
 
 def test_a_reworded_phrase_that_the_released_test_lacks_fails_the_run(checkout):
-    """A misspelt entry of reworded.toml would otherwise do nothing."""
+    """An entry of reworded.toml is an error if its phrase isn't in the test file that it names.
+
+    `.scripts/compatibility` runs the last release's tests against the current code. It first
+    updates the message texts that those tests expect, with the replacements in reworded.toml. A
+    misspelt entry would otherwise silently do nothing.
+    """
     entry = f'[{LAST_RELEASE}."tests/conftest.py"]\n"{_SABOTAGE}" = "other words"'
     (checkout / "tests" / "compatibility" / "reworded.toml").write_text(entry)
     done = _run(checkout, "-n0", _WRONG_USAGE)

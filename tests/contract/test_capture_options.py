@@ -41,7 +41,11 @@ async def _changes(mongo, *, images):
 async def test_the_full_document_mode_determines_the_document_in_an_update_event(
     mongo_with, mode, images, expected
 ):
-    """The document has since been deleted: a lookup finds nothing, but a post-image has it."""
+    """MONGO_FULL_DOCUMENT decides whether an update's `fullDocument` is absent, null or set.
+
+    The document is deleted before the event is read, so `updateLookup` finds nothing, whereas a
+    stored post-image still has the document.
+    """
     mongo = mongo_with(full_document=mode)
     changes = await _changes(mongo, images=images)
     assert changes["update"].get("fullDocument", _ABSENT) == expected

@@ -66,7 +66,10 @@ async def test_out_of_range_dates_and_invalid_utf8_are_read(mongo):
 
 
 async def test_a_large_document_is_exempt_from_garbage_collector_scans(mongo):
-    """The garbage collector stays enabled, but skips the document's 100,000 decoded values."""
+    """Python's garbage collector skips the 100,000 values of a decoded document, but stays on.
+
+    Scanning that many objects would pause the process.
+    """
     start = await mongo.source.current_token()
     await _insert(mongo, {"text": "x" * _LARGE, "values": [[]] * 100_000})
     (change,) = await read_after(mongo.source, ["users"], start, count=1)
@@ -78,7 +81,10 @@ async def test_a_large_document_is_exempt_from_garbage_collector_scans(mongo):
 
 
 async def test_a_resume_token_is_rejected_if_mongodb_has_no_event_at_its_time(mongo):
-    """Such a token comes from another cluster. The check works with and without later events."""
+    """A stored token must belong to an event in the oplog, or it is from another MongoDB cluster.
+
+    The token is rejected whether or not the oplog has later events.
+    """
     start = await mongo.source.current_token()
     between = ResumeToken.before(start.cluster_time.seconds - 1, 2**31)
     with pytest.raises(PositionLostError, match="another cluster"):
@@ -101,7 +107,10 @@ async def test_a_resume_token_with_a_matching_time_but_another_collection_uuid_i
 
 
 async def test_concurrent_requests_for_the_current_resume_token_share_change_streams(mongo):
-    """Many collections may start at once, so 50 requests open at most two change streams."""
+    """`mnc` gets MongoDB's current resume token by briefly opening a change stream.
+
+    Many collections may start at once, so 50 concurrent requests must open at most two.
+    """
 
     async def opened():
         status = await trio.to_thread.run_sync(mongo.database.client.admin.command, "serverStatus")
@@ -130,7 +139,11 @@ async def test_a_very_long_document_id_gives_a_bounded_token_that_can_be_resumed
 
 
 async def test_the_getmore_wait_time_does_not_back_off_on_a_sharded_cluster(mongo, monkeypatch):
-    """A longer wait would add latency: one shard's event waits for the other shards' replies."""
+    """On a replica set, mnc lets `getMore` wait longer while idle. On shards, it stays at 0.5 s.
+
+    A mongos returns one shard's event only after the other shards have replied, so a longer wait
+    would add latency.
+    """
     monkeypatch.setattr(MongoConnection, "is_sharded", True)
     now = await mongo.source.current_token()
     async with opened(mongo.source, ["users"], StartAt(now.cluster_time)) as stream:

@@ -40,7 +40,11 @@ async def _store_without_marker(port, batch):
 async def test_an_event_after_the_marker_is_found_even_if_the_subject_template_changed(
     jetstream, connect, later
 ):
-    """The marker records the subject filter in use. A missed event would be published twice."""
+    """The position includes an event that a partly stored batch left after the last marker.
+
+    The marker records the subjects that were in use, so the event is found even after NATS_SUBJECT
+    has changed. A missed event would be published twice.
+    """
     port = await connect(jetstream.url, jetstream.name, template=_BY_TENANT)
     await port.ensure()
     fence = await port.publish(_events_of(jetstream, 1, 2, tenant="acme"))
@@ -61,6 +65,10 @@ async def test_an_event_after_the_marker_is_found_even_if_the_subject_template_c
 async def test_a_marker_from_another_subject_template_is_reported_as_outdated_until_replaced(
     jetstream, connect, later
 ):
+    """After NATS_SUBJECT changes, the old marker is flagged so that the lane writes a new one.
+
+    Consumers configure themselves from the marker, which describes the subjects of the events.
+    """
     await jetstream.port.ensure()
     fence = await jetstream.port.publish(batch_of(jetstream, 1))
     for template in (later, _COMMON):
@@ -74,9 +82,10 @@ async def test_a_marker_from_another_subject_template_is_reported_as_outdated_un
 async def test_another_collections_event_on_a_matching_subject_does_not_move_the_position(
     jetstream, connect
 ):
-    """After a template change, events of a tenant `users` match the collection `users`.
+    """After NATS_SUBJECT changes, one collection's new subjects may match another's old ones.
 
-    If they advanced that collection's position, its own events would be skipped.
+    Here, `cs.users.orders.…` is an event of the collection `orders` for a tenant named `users`. If
+    mnc took it for the last event of the collection `users`, that collection would skip events.
     """
     await jetstream.port.ensure()
     fence = await jetstream.port.publish(batch_of(jetstream, 1))
@@ -97,9 +106,10 @@ async def _store_others(port, harness, numbers):
 async def test_events_of_another_collection_do_not_hide_an_interrupted_batch(
     jetstream, connect, before, after
 ):
-    """After a template change, another collection's events may match the old subject filter.
+    """On startup, mnc searches by subject for events that were stored without their marker.
 
-    The partly stored batch must still be found among them, or it would be published twice.
+    After NATS_SUBJECT changes, another collection's events may match the same subjects. The search
+    must look past those, or the partly stored batch would be published twice.
     """
     old = jetstream.port
     await old.ensure()
@@ -117,7 +127,11 @@ async def test_events_of_another_collection_do_not_hide_an_interrupted_batch(
 async def test_a_partly_stored_batch_is_found_even_if_the_marker_was_rewritten_after_it(
     jetstream, connect
 ):
-    """The publisher rewrites the marker before it knows how much of its batch was stored."""
+    """Stored events count towards the position even if a later marker has an older position.
+
+    After a failed batch, mnc rewrites the old marker before it checks which events were stored. The
+    events must still be found after NATS_SUBJECT has changed, or they would be published twice.
+    """
     old = jetstream.port
     await old.ensure()
     fence = await old.publish(batch_of(jetstream, 1))
@@ -142,11 +156,11 @@ async def test_a_partly_stored_batch_is_found_even_if_the_marker_was_rewritten_a
 async def test_a_partly_stored_batch_is_found_before_or_after_a_marker_of_an_old_release(
     jetstream, connect, messages
 ):
-    """Markers of release a24e598 lack `covers`, the field that limits the search for events.
+    """After an upgrade, mnc finds the events that version a24e598 stored without their marker.
 
-    After a partial write, that release rewrote the marker with the old position, so the batch may
-    even precede the marker. A number in `messages` stands for that many events of another
-    collection.
+    That version's markers don't record where the search for such events can begin. After a failed
+    batch, it rewrote the marker with the old position, so the events may even precede the marker. A
+    number in `messages` stands for that many events of another collection.
     """
     old = jetstream.port
     await old.ensure()
@@ -191,7 +205,11 @@ async def test_another_collections_drop_database_event_does_not_move_the_positio
 async def test_a_template_with_a_field_before_the_collection_is_rejected_without_atomic_batches(
     unready, connect
 ):
-    """Without atomic batches there are no markers, so the last event must be found by subject."""
+    """Without atomic batches, a NATS_SUBJECT such as `cs.<tenant>.<collection>.…` is an error.
+
+    Such a stream has no markers, so mnc resumes from each collection's last event, which it must be
+    able to find by subject.
+    """
     port = await connect(unready.port_url, unready.name, template=_BY_TENANT)
     with pytest.raises(NatsRefusedError, match=r"without atomic batches, NATS_SUBJECT must"):
         await port.ensure()

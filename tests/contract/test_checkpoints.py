@@ -64,7 +64,11 @@ async def test_resetting_a_checkpoint_succeeds_only_if_it_still_has_the_expected
 
 @pytest.mark.parametrize("order", [1, -1])
 async def test_a_former_owner_cannot_overwrite_the_checkpoint_of_a_running_snapshot(stores, order):
-    """An overwrite would end `mnc snapshot --wait` early, and lose the snapshot's query."""
+    """A late save by a collection's previous owner doesn't erase the new owner's snapshot.
+
+    The checkpoint records the running snapshot and its query. An overwrite would lose the query,
+    and make `mnc snapshot --wait` return too early.
+    """
     store, new = stores.store(), checkpoint(5, stream_seq=4, epoch=2)
     new = replace(new, position=new.position.begin(Snapshot(new.position.token, where="{}")))
     for each in [new, checkpoint(9, stream_seq=3, epoch=1)][::order]:
@@ -123,7 +127,10 @@ async def _positions_elsewhere(store):
 
 
 async def test_the_store_returns_a_collections_checkpoints_for_all_other_streams(mongo_store):
-    """When a collection moves to a new stream, the caller chooses which one to resume from."""
+    """A collection has a separate checkpoint for each JetStream stream that it was published to.
+
+    When the collection moves to a new stream, mnc lists the others to choose where to resume.
+    """
     await mongo_store.store("cs").save(NAMESPACE, checkpoint(9, stream_seq=1))
     assert await _positions_elsewhere(mongo_store.store("cs")) == {}
     saved = {f"old{number}": checkpoint(number, stream_seq=1) for number in (3, 5, 4)}
@@ -136,7 +143,11 @@ async def test_the_store_returns_a_collections_checkpoints_for_all_other_streams
 async def test_listing_the_checkpoints_of_other_streams_tolerates_damaged_ones(
     mongo_store, mongo_client, database
 ):
-    """Every start lists these checkpoints, but their positions are rarely needed."""
+    """A damaged checkpoint for another JetStream stream must not stop a collection from starting.
+
+    Every start lists these checkpoints in case the collection has moved between streams, but rarely
+    needs their positions.
+    """
     tokens = mongo_client[database][TOKENS_COLLECTION]
     for field in ("token", "epoch"):
         await mongo_store.store(f"no_{field}").save(NAMESPACE, checkpoint(5, stream_seq=1))

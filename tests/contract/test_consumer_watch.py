@@ -81,6 +81,10 @@ async def test_a_consumer_is_reported_when_its_unprocessed_events_are_about_to_e
 async def test_a_consumer_that_keeps_lagging_by_the_whole_retention_is_reported_as_losing_events(
     stream,
 ):
+    """The consumer makes progress, but its oldest unread event is always about to expire.
+
+    The first two checks report `consumer_behind`, and the third `consumer_lost_events`.
+    """
     times_s = [await stream.write("users") for _ in range(4)]
     await stream.add("slow", "users")
     found = []
@@ -96,9 +100,10 @@ async def test_a_consumer_that_keeps_lagging_by_the_whole_retention_is_reported_
 async def test_consumer_lag_is_measured_from_the_oldest_unread_event_not_the_ack_floor(
     stream, monkeypatch, is_large
 ):
-    """A consumer of an idle collection has an old ack floor, but isn't behind on a new event.
+    """A consumer of an idle collection last acknowledged long ago, but isn't late for a new event.
 
-    In a large stream, mnc doesn't search by the consumer's filter, which would block publishing.
+    This also holds in a large stream, where mnc avoids searching for the oldest unread event by the
+    consumer's subject filter, because that search would block publishing.
     """
     await stream.write("movies")
     await stream.add("quiet", "movies")
@@ -117,6 +122,10 @@ async def test_consumer_lag_is_measured_from_the_oldest_unread_event_not_the_ack
 
 @pytest.mark.slow
 async def test_each_poll_lists_one_page_of_consumers_and_a_lagging_consumer_is_shown_first(stream):
+    """To monitor consumer lag, mnc fetches one page of 256 JetStream consumers per poll.
+
+    The status shows only 100 of the 301 consumers, so the one that lags must come first.
+    """
     at_s = await stream.write("users")
     for number in range(300):
         await stream.add(f"idle{number}", "movies")
@@ -140,7 +149,10 @@ async def test_deleting_an_unacknowledged_event_is_reported_as_a_loss_for_its_co
 async def test_a_temporary_consumer_of_mnc_itself_does_not_trigger_a_consumer_listing(
     stream, monkeypatch
 ):
-    """The permission to list consumers is optional, and the server logs each denied attempt."""
+    """The lag monitor doesn't list a stream's consumers if the only one is mnc's own.
+
+    The permission to list consumers is optional, and the server logs each denied attempt.
+    """
     await stream.write("users")
     monkeypatch.delattr(ConsumerLister, "page")
     assert await MessageLookup(stream.api, prefers_consumers=True).first(f"{stream.api.stream}.>")

@@ -71,6 +71,11 @@ def reading(mongod, database):
 
 
 def test_a_cursor_checks_out_a_connection_once_per_heartbeat_rather_than_per_read(reading):
+    """To save CPU, a change stream cursor keeps its pooled connection between reads.
+
+    The cursor takes a new connection only after a heartbeat, pymongo's periodic check of the
+    servers.
+    """
     reading.heartbeat()
     with patch.object(reading.pool, "checkout", wraps=reading.pool.checkout) as checkout:
         for _ in range(5):
@@ -79,7 +84,11 @@ def test_a_cursor_checks_out_a_connection_once_per_heartbeat_rather_than_per_rea
 
 
 def test_a_cursor_can_read_with_only_the_public_command_of_pymongo(reading):
-    """This is the fallback if a new version of pymongo breaks the connection that cursors keep."""
+    """A change stream cursor still works if it can use only pymongo's public API.
+
+    For speed, a cursor normally holds a connection through pymongo's internals, which a new pymongo
+    version may break.
+    """
     reading.cursor._kept.close()
     reading.cursor._kept = None
     for _ in range(3):
@@ -106,12 +115,20 @@ def test_closing_during_a_getmore_returns_the_connection_to_the_pool_afterwards(
 
 
 def test_reading_an_event_advances_the_cluster_time_of_the_client(reading):
-    """With a stale cluster time, a lagging secondary would reject the document's lookup."""
+    """The pymongo client's cluster time is at least that of the last event that was read.
+
+    mnc may next query the event's document as of that time. If the client sent an older cluster
+    time, a lagging secondary would reject the query.
+    """
     event = reading.write_and_read()
     assert reading.client._topology.max_cluster_time()["clusterTime"] >= event["clusterTime"]
 
 
 def test_a_connection_that_was_closed_during_backpressure_is_replaced(reading):
+    """A cursor's MongoDB connection is idle while reading is held up, and may be closed meanwhile.
+
+    Reading then continues on a new connection.
+    """
     (lease,) = reading.cursor._kept._idle
     lease.connection.conn.get_conn.shutdown(socket.SHUT_RDWR)
     reading.heartbeat()
@@ -147,7 +164,11 @@ def test_a_broken_cursor_connection_makes_pymongo_reset_its_pool(reading):
 
 
 def test_a_prefetched_reply_is_not_lost_when_a_server_heartbeat_occurs(reading):
-    """The cursor normally switches connections after a heartbeat, which would drop the reply."""
+    """A cursor keeps its connection while the reply to a `getMore` sent in advance is unread.
+
+    The cursor normally switches connections after pymongo's periodic server check, which would drop
+    that reply.
+    """
     reading.cursor.prefetch(9)
     reading.heartbeat()
     reading.write_and_read()
@@ -155,6 +176,7 @@ def test_a_prefetched_reply_is_not_lost_when_a_server_heartbeat_occurs(reading):
 
 
 def test_waiting_repeatedly_for_a_prefetched_reply_leaves_the_reply_intact(reading):
+    """Waiting for the reply to a `getMore` that was sent in advance consumes none of its bytes."""
     document = {"_id": "large", "text": "x" * 1_000_000}
     reading.other[reading.app].users.insert_one(document)
     reading.cursor.prefetch(9)
@@ -191,7 +213,11 @@ def test_a_prefetched_getmore_is_retried_after_an_expired_login(reading):
 
 
 def test_a_prefetched_reply_is_not_used_to_measure_the_round_trip_time(reading):
-    """A prefetched reply seems instant, so mnc would choose batches too small for the link."""
+    """The reply to a `getMore` that was sent in advance seems to arrive instantly.
+
+    mnc sizes its reads by the round-trip time to MongoDB, so it would request too few events at a
+    time from a distant server.
+    """
     reading.cursor._quickest_s = 1000.0
     reading.cursor.prefetch(9)
     reading.cursor.get_more(9)

@@ -52,7 +52,10 @@ async def _wait_for_markers(harness, count):
 async def test_publishing_continues_after_expired_events_were_replaced_by_delete_markers(
     jetstream, storage
 ):
-    """The collection's position marker doesn't expire with the events."""
+    """The collection's position marker doesn't expire with the events.
+
+    A delete marker is a placeholder that JetStream leaves when it removes a subject's last message.
+    """
     port = jetstream.port
     await jetstream.ask("STREAM.CREATE", {"name": jetstream.name, "storage": storage, **_EXPIRING})
     await port.ensure()
@@ -65,7 +68,11 @@ async def test_publishing_continues_after_expired_events_were_replaced_by_delete
 async def test_on_an_old_server_a_stream_has_no_position_once_its_events_have_expired(
     old_nats, connect, stream_name
 ):
-    """nats-server 2.11 gets no position markers, and delete markers don't count as events."""
+    """On nats-server 2.11, mnc writes no markers and takes the position from the last event.
+
+    When events expire, JetStream can leave placeholder messages ("delete markers") on their
+    subjects. These must not be mistaken for events.
+    """
     url = old_nats("2.11.11").url
     harness = JetStreamHarness(await connect(url, stream_name), url=url, name=stream_name)
     port = harness.port
@@ -81,7 +88,11 @@ async def test_on_an_old_server_a_stream_has_no_position_once_its_events_have_ex
 
 @pytest.mark.parametrize(("reason", "behind"), [("MaxAge", 1), ("Remove", 300)])
 async def test_the_last_event_is_found_among_delete_markers(unchangeable, reason, behind):
-    """The search for a collection's position skips any number of JetStream delete markers."""
+    """In a stream without position markers, mnc resumes from the collection's last real event.
+
+    A delete marker is a placeholder that JetStream leaves when it removes a subject's last message.
+    The search skips any number of them.
+    """
     port = unchangeable.port
     await port.ensure()
     await port.publish(batch_of(unchangeable, 1, 2))
@@ -92,9 +103,10 @@ async def test_the_last_event_is_found_among_delete_markers(unchangeable, reason
 
 
 async def test_a_new_position_marker_can_be_written_over_a_delete_marker(jetstream):
-    """A purge has replaced the position marker with a JetStream delete marker.
+    """A purge has replaced mnc's position marker with a JetStream placeholder, a delete marker.
 
-    The old fence is rejected, and only the first attempt to write a new position marker succeeds.
+    The placeholder counts as "no marker": the old fence is rejected, and only the first write that
+    expects no marker succeeds.
     """
     port = jetstream.port
     await port.ensure()
@@ -143,7 +155,11 @@ async def test_an_expired_large_payload_is_reported_as_not_found_and_can_be_stor
 async def test_migration_ignores_delete_markers_in_the_previous_connectors_stream(
     jetstream, nats_session
 ):
-    """`mnc migrate` must not mistake a delete marker for the last published event."""
+    """`mnc migrate` looks for the last event of the connector that mnc replaces.
+
+    A delete marker is a placeholder that JetStream leaves when it removes a subject's last message.
+    Such a placeholder must not be mistaken for that event.
+    """
     name = f"{jetstream.name}_earlier"
     earlier = JetStreamHarness(jetstream.port, url=jetstream.url, name=name)
     await earlier.ask(

@@ -170,7 +170,10 @@ async def test_a_query_finds_more_ids_than_fit_into_a_reply(users):
 
 
 async def test_a_slow_snapshot_query_is_split_into_smaller_searches(users, monkeypatch):
-    """A single search over all documents would exceed the time limit on every attempt."""
+    """A filtered snapshot searches the collection for matching documents one range at a time.
+
+    With a slow filter, a single search over all documents would time out on every attempt.
+    """
     monkeypatch.setattr("mnc.mongo.read.documents._SEARCH_S", 0.6)
     monkeypatch.setattr("mnc.mongo.read.documents._FIRST_WINDOW", 64)
     users.collection.insert_many({"_id": number} for number in range(40))
@@ -233,7 +236,10 @@ async def test_a_snapshot_can_resume_after_an_id_of_any_bson_type(
 
 @pytest.mark.parametrize("options", [{}, _CLUSTERED], ids=["ordinary", "clustered"])
 async def test_a_snapshot_stops_at_the_id_that_was_highest_when_it_began(users, options):
-    """The bound holds even if `_id` 4, the highest, is deleted or reinserted as 4.0."""
+    """Documents that are inserted with higher ids during a snapshot don't prolong it.
+
+    The bound holds even if `_id` 4, the highest, is deleted or reinserted as 4.0.
+    """
     users.create(**options)
     empty = await users.source.last_key(users.namespace, since=users.now())
     users.collection.insert_many({"_id": number} for number in range(5))
@@ -290,7 +296,10 @@ async def test_a_snapshot_ends_when_its_collection_is_dropped(users, pipeline):
 
 @pytest.mark.parametrize("limit", [4, 100])
 async def test_the_users_pipeline_applies_to_snapshot_documents(users, limit):
-    """Documents are filtered and transformed like events; filtered ones leave only their key."""
+    """MONGO_PIPELINE filters and transforms a snapshot's documents as it does change events.
+
+    For a document that is filtered out, only the key is returned, so the snapshot can advance.
+    """
     users.collection.insert_many({"_id": n, "is_even": n % 2 == 0, "notes": "x"} for n in range(20))
     pipeline = """[
         {"$match": {"operationType": "read", "ns.coll": "users", "fullDocument.is_even": true}},

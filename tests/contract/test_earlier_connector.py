@@ -15,7 +15,10 @@ from mnc.mongo.checkpoints.other_connector_tokens import EarlierTokens, earlier_
 
 
 async def test_migration_picks_the_highest_resume_token_of_the_previous_connector(mongo_connection):
-    """The insertion order doesn't matter, and mnc's own checkpoints are ignored."""
+    """`mnc migrate` reads the resume tokens that the connector it replaces has saved in MongoDB.
+
+    Their insertion order doesn't matter, and mnc's own checkpoints among them are ignored.
+    """
     documents = [
         {"_id": ObjectId(), "value": token(2).data},
         {"_id": ObjectId(), "value": token(9).data},

@@ -74,7 +74,7 @@ async def _mark(harness, collection, reached):
 
 
 async def test_a_new_owner_fences_out_the_old_owner_before_publishing_any_event(collection):
-    """On takeover, the new owner immediately rewrites the marker with its own epoch."""
+    """The new owner rewrites the marker on takeover, so the old owner's next batch fails."""
     old = await collection.owner(1)
     await old.publish([collection.event(1)])
     new = await collection.owner(2)
@@ -87,7 +87,11 @@ async def test_a_new_owner_fences_out_the_old_owner_before_publishing_any_event(
 
 
 async def test_an_old_owner_does_not_mistake_the_new_owners_batch_for_its_own(collection):
-    """Both owners send the same event. The old owner must fail rather than continue after it."""
+    """After a takeover, both owners send the same event, and the new owner's copy is stored.
+
+    The old owner then finds that event in the stream. It must fail, rather than conclude that its
+    own write succeeded and keep publishing.
+    """
     old = await collection.owner(1)
     new = await collection.owner(2)
     await new.publish([collection.event(1)])
@@ -97,6 +101,10 @@ async def test_an_old_owner_does_not_mistake_the_new_owners_batch_for_its_own(co
 
 
 async def test_an_owner_with_an_older_epoch_cannot_reacquire_a_collection(collection):
+    """A former owner that restarts its lane finds its successor's epoch in the marker, and fails.
+
+    An epoch is a number that increases each time the leader assigns a collection to an owner.
+    """
     await collection.owner(1)
     new = await collection.owner(2)
     for _ in range(3):
@@ -107,7 +115,10 @@ async def test_an_owner_with_an_older_epoch_cannot_reacquire_a_collection(collec
 
 
 async def test_an_owner_that_restarts_with_the_same_epoch_writes_no_new_marker(collection):
-    """The existing marker already has the owner's epoch."""
+    """A starting owner claims a collection by writing its epoch into the marker, but only once.
+
+    An epoch is a number that increases each time the leader assigns a collection to an owner.
+    """
     first = await collection.acquire(3)
     assert await collection.acquire(3) == first
     assert len(await collection.harness.stored()) == 1
@@ -115,7 +126,11 @@ async def test_an_owner_that_restarts_with_the_same_epoch_writes_no_new_marker(c
 
 @pytest.mark.parametrize(("before", "after"), [(5, 0), (0, 1), (0, 5)])
 async def test_a_single_instance_and_a_cluster_take_over_from_each_other(collection, before, after):
-    """A single instance has epoch 0, which can both follow and precede any cluster epoch."""
+    """A deployment can switch between one instance and a cluster, and the old owner is fenced out.
+
+    Normally only an owner with a higher epoch (assignment number) may take over. A single instance
+    always has epoch 0, so it is exempt from that rule.
+    """
     old = await collection.owner(before)
     await old.publish([collection.event(1)])
     new = await collection.owner(after)
@@ -127,7 +142,11 @@ async def test_a_single_instance_and_a_cluster_take_over_from_each_other(collect
 
 
 async def test_skipping_lost_oplog_history_also_works_without_atomic_batches(unbatched):
-    """A stream without atomic batches has no markers, so the checkpoint has the new position."""
+    """If a position has left the oplog, mnc can be configured to continue from the present.
+
+    A stream without atomic batches has no markers, so the new position is saved in the checkpoint,
+    where the next start finds it.
+    """
     collection = _Collection(unbatched)
     owner = await collection.owner(0)
     await owner.publish([collection.event(1)])
@@ -141,7 +160,11 @@ async def test_skipping_lost_oplog_history_also_works_without_atomic_batches(unb
 
 @on_fake_server_too
 async def test_the_newest_epoch_of_a_stream_is_the_highest_among_its_markers(jetstream):
-    """Invalid markers are ignored, and a missing or empty stream has epoch 0."""
+    """Invalid markers are ignored, and a missing or empty stream has epoch 0.
+
+    An epoch is a number that increases each time the leader assigns a collection to an owner. Each
+    marker records the epoch of the owner that wrote it.
+    """
     api = StreamApi(jetstream.port._session, stream=jetstream.name, timeout_s=5)
     assert await newest_epoch(api) == SINGLE_INSTANCE
     await jetstream.port.ensure()

@@ -25,7 +25,10 @@ async def _progress(stores, namespace=NAMESPACE):
 
 
 async def test_every_read_method_returns_the_extended_position_of_a_checkpoint(stores):
-    """An extension is a separate record that advances the checkpoint of an idle collection."""
+    """However a checkpoint is read, it includes the progress that its collection made while idle.
+
+    To save writes, idle checkpoints are advanced by "extensions" in one separate document.
+    """
     await _extended(stores.store(), 9)
     store, wanted = stores.store(), idle(3, 9, stream_seq=7)
     assert (await store.load(NAMESPACE)).progress == wanted
@@ -37,7 +40,8 @@ async def test_every_read_method_returns_the_extended_position_of_a_checkpoint(s
 async def test_checkpoints_of_other_streams_are_listed_with_their_extended_positions(stores):
     """A collection that moves to a new stream needs the position that it reached while idle.
 
-    The token in the checkpoint itself may have left the oplog, or be older than a third stream's.
+    To save writes, idle checkpoints are advanced by "extensions" in one separate document. The
+    token in the checkpoint itself may already have left the oplog.
     """
     await _extended(stores.store(), 9)
     (found,) = await stores.store("other").other_checkpoints(NAMESPACE)
@@ -45,6 +49,7 @@ async def test_checkpoints_of_other_streams_are_listed_with_their_extended_posit
 
 
 async def test_one_write_advances_many_idle_checkpoints_each_to_its_own_token(stores):
+    """To reduce MongoDB writes, idle collections save their progress in one shared document."""
     store, rng = stores.store(), random.Random(1)
     wanted, new = {}, []
     for number in range(40):
@@ -59,7 +64,11 @@ async def test_one_write_advances_many_idle_checkpoints_each_to_its_own_token(st
 
 
 async def test_an_idle_checkpoint_keeps_its_progress_when_later_writes_advance_only_others(stores):
-    """A stalled collection must not fall back to a resume token that has left the oplog."""
+    """Idle collections save their progress in one shared document, whose updates keep old entries.
+
+    Otherwise, a stalled collection would fall back to an older resume token, which may have left
+    the oplog.
+    """
     store = stores.store()
     await _extended(store, 9)
     await _extended(store, 20, _OTHER)
@@ -70,7 +79,11 @@ async def test_an_idle_checkpoint_keeps_its_progress_when_later_writes_advance_o
 
 @pytest.mark.parametrize("by", ["this process", "another process"])
 async def test_an_extension_is_ignored_once_its_checkpoint_has_been_saved_again(stores, by):
-    """An extension advances an idle checkpoint, but only the version that it was made for."""
+    """Progress that was recorded while a collection was idle doesn't apply to a newer checkpoint.
+
+    To save writes, idle checkpoints are advanced by "extensions" in one separate document. Each
+    extension is valid only for the version of the checkpoint that it was made for.
+    """
     store, event = stores.store(), checkpoint(5, stream_seq=9)
     serial = await _extended(store, 4)
     await (store if by == "this process" else stores.store()).save(NAMESPACE, event)
@@ -79,7 +92,11 @@ async def test_an_extension_is_ignored_once_its_checkpoint_has_been_saved_again(
 
 
 async def test_a_process_whose_save_was_stale_cannot_advance_the_newer_checkpoint(stores):
-    """An extension, which advances an idle checkpoint, applies only to a save that was stored."""
+    """A process saves an outdated position, which is ignored, and then records idle progress.
+
+    Idle progress ("no changes up to this token") is stored separately, and builds on that process's
+    last save. It must not move the newer checkpoint that another process has saved.
+    """
     later = checkpoint(5, stream_seq=9)
     await stores.store().save(NAMESPACE, later)
     store = stores.store()
@@ -89,7 +106,11 @@ async def test_a_process_whose_save_was_stale_cannot_advance_the_newer_checkpoin
 
 
 async def test_resetting_a_checkpoint_discards_the_progress_that_it_made_while_idle(stores):
-    """A reset follows a loss of messages, and the old progress would skip the lost events."""
+    """When the stream has lost messages, mnc moves the checkpoint back to publish them again.
+
+    The progress of an idle collection is stored in a separate document. If it still applied, the
+    position would jump forward again and skip the lost events.
+    """
     owner, store, restored = stores.store(), stores.store(), checkpoint(2, stream_seq=5)
     serial = await _extended(owner, 9)
     await store.reset(NAMESPACE, restored, instead_of=await store.load(NAMESPACE))
@@ -101,7 +122,10 @@ async def test_resetting_a_checkpoint_discards_the_progress_that_it_made_while_i
 async def test_saving_a_loaded_checkpoint_writes_its_idle_progress_into_the_checkpoint_itself(
     stores,
 ):
-    """Idle progress is kept in a separate record, which older versions of mnc don't read."""
+    """An idle collection's progress is in a separate document, which older mnc versions ignore.
+
+    Loading the checkpoint and saving it again makes that progress visible to them.
+    """
     await _extended(stores.store(), 9)
     store = stores.store()
     loaded, _ = await store.load_with_requests(NAMESPACE)
@@ -111,6 +135,9 @@ async def test_saving_a_loaded_checkpoint_writes_its_idle_progress_into_the_chec
 
 
 async def test_cli_commands_see_the_progress_that_a_checkpoint_made_while_idle(stores):
-    """`mnc forget` uses this position to report the time from which changes will be lost."""
+    """Commands read both the checkpoint and the separate document that advances it while idle.
+
+    `mnc forget` uses the resulting position to report the time from which changes will be lost.
+    """
     await _extended(stores.store(), 9)
     assert (await stores.requests().state(NAMESPACE)).reached == token(9).cluster_time

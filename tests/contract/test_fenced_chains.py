@@ -36,7 +36,10 @@ async def _batched(harness):
 
 
 async def test_only_batches_over_a_megabyte_are_sent_as_atomic_batches(jetstream):
-    """A smaller batch is sent as a chain of ordinary messages that ends with the marker."""
+    """Atomic batches are slow on a single NATS server, so smaller batches use ordinary messages.
+
+    Each of these messages is stored only if the previous one was, and the marker comes last.
+    """
     port = jetstream.port
     fence = await port.publish(batch_of(jetstream, *range(1, 1000)))
     assert fence == 1000
@@ -48,7 +51,10 @@ async def test_only_batches_over_a_megabyte_are_sent_as_atomic_batches(jetstream
 
 
 async def test_a_publisher_avoids_atomic_batches_by_sending_large_events_a_few_at_a_time(jetstream):
-    """Five events of 400 kB are split into batches small enough to send as ordinary messages."""
+    """Five events of 400 kB are split into batches small enough to send as ordinary messages.
+
+    Batches over a megabyte are sent atomically, which is slower on a single NATS server.
+    """
     publisher = publisher_of(jetstream.port)
     await publisher.publish(_padded(batch_of(jetstream, 1, 2, 3, 4, 5).events, to_bytes=400_000))
     assert not any(await _batched(jetstream))
@@ -60,7 +66,11 @@ def _padded(events, *, to_bytes):
 
 
 async def test_a_chain_of_messages_is_stored_up_to_the_first_rejected_event(jetstream):
-    """The stream is full. The retry uses an atomic batch, whose error names that cause."""
+    """If the stream fills up in the middle of a chain, the position is the last stored event.
+
+    A chain is a batch sent as ordinary messages, each of which JetStream stores only directly after
+    the previous one. The retry uses an atomic batch, whose error shows that the stream is full.
+    """
     port = jetstream.port
     await jetstream.limit(2)
     with pytest.raises(PartialWriteError):
@@ -72,7 +82,11 @@ async def test_a_chain_of_messages_is_stored_up_to_the_first_rejected_event(jets
 
 
 async def test_a_rejected_event_leaves_no_gap_in_a_chain_of_messages(jetstream):
-    """Each message is conditional on its predecessor, so all later events are rejected too."""
+    """If JetStream rejects the second of three events, the third isn't stored either.
+
+    A chain is a batch sent as ordinary messages, each of which JetStream stores only directly after
+    the previous one.
+    """
     port = jetstream.port
     await jetstream.amend({"max_msgs_per_subject": 1, "discard_new_per_subject": True})
     batch = batch_of(jetstream, 1, 2, 3)
@@ -85,7 +99,11 @@ async def test_a_rejected_event_leaves_no_gap_in_a_chain_of_messages(jetstream):
 
 
 async def test_a_chain_of_messages_with_a_stale_fence_stores_nothing(jetstream):
-    """Rewriting the marker invalidates the fence, even if the position stays the same."""
+    """Rewriting the marker invalidates the fence, even if the position stays the same.
+
+    A chain is a batch sent as ordinary messages, each of which JetStream stores only directly after
+    the previous one. Its first message carries the fence.
+    """
     port = jetstream.port
     fence = await port.publish(batch_of(jetstream, 1))
     await port.publish(mark_of(reached_at(1, fence)))
@@ -95,7 +113,11 @@ async def test_a_chain_of_messages_with_a_stale_fence_stores_nothing(jetstream):
 
 
 async def test_a_delayed_message_of_a_chain_is_rejected_once_a_marker_was_written(jetstream):
-    """The message expects its predecessor to be last in the stream, but now the marker is."""
+    """An event that is delayed in the network can't be stored after a newer marker.
+
+    A chain is a batch sent as ordinary messages, each of which JetStream stores only directly after
+    the previous one. Here the marker has come in between.
+    """
     port = jetstream.port
     before, late = batch_of(jetstream, 1, 2).events
     await port.publish(batch_of(jetstream, 1))

@@ -30,6 +30,11 @@ async def test_a_raft_group_record_is_read_exactly_as_it_was_stored(registers):
 
 
 async def test_a_raft_group_record_of_a_later_generation_replaces_an_earlier_one(registers):
+    """MongoDB stores which Raft group is the cluster's current one, with a generation number.
+
+    The number increases whenever a new group replaces the old one. A late write with a lower number
+    is ignored.
+    """
     second = _record("second", generation=2)
     await registers.register().store(_record("first"))
     assert await registers.register().store(second) == second
@@ -90,7 +95,11 @@ async def test_the_raft_group_record_and_checkpoints_coexist_in_one_collection(
 
 
 async def test_the_newest_epoch_is_the_highest_among_all_checkpoints(mongo_register, mongo_store):
-    """Without checkpoints, the result is epoch 0, even if a Raft group record exists."""
+    """The highest epoch in use can be read from MongoDB, and is 0 if there are no checkpoints.
+
+    An epoch is a number that increases each time the leader assigns a collection to an owner. Each
+    checkpoint records its owner's epoch.
+    """
     register = mongo_register.register()
     assert await register.newest_epoch() == SINGLE_INSTANCE
     await register.store(_record("first"))
@@ -139,7 +148,7 @@ async def test_the_raft_group_record_is_read_with_linearizable_read_concern(
 
 
 async def test_the_group_register_raises_a_transient_error_if_mongodb_is_unreachable():
-    """Reads and writes both raise `CheckpointUnavailableError`, so the caller can retry."""
+    """Reading or writing the Raft group's record in MongoDB fails with a retryable error."""
     connection = MongoConnection("mongodb://127.0.0.1:1/test", app_name="contract")
     register = MongoRegisterHarness(connection).register()
 

@@ -62,7 +62,11 @@ async def test_atomic_batches_are_used_unless_the_account_is_known_to_be_nearly_
 
 
 async def test_a_batch_that_would_nearly_fill_the_account_is_not_sent_atomically(limited):
-    """Storage usage is only polled, so mnc must add the size of the batches that it sends."""
+    """Near the NATS account's storage limit, the server may store only part of an atomic batch.
+
+    mnc only polls the account's usage, so it must add the size of the batches that it sends to
+    notice that the limit is near.
+    """
     harness = await limited("9MB")  # 1 MB more than the reserve
     batch = batch_of(harness, 1, 2, 3)
     events = [it.replace(payload=it.payload.ljust(500_000)) for it in batch.events]
@@ -71,7 +75,11 @@ async def test_a_batch_that_would_nearly_fill_the_account_is_not_sent_atomically
 
 
 async def test_collections_do_not_share_a_batch_while_the_account_is_nearly_full(limited):
-    """If a shared batch hit the storage limit, the server might store markers without events."""
+    """Near the NATS account's storage limit, each collection's events are sent separately.
+
+    Normally, several collections may be combined in one atomic batch. If that batch hit the limit,
+    the server might store markers without their events.
+    """
     harness = await limited()
     async with trio.open_nursery() as nursery:
         for number in range(5):
@@ -85,7 +93,11 @@ async def test_collections_do_not_share_a_batch_while_the_account_is_nearly_full
 
 
 async def test_events_sent_singly_near_the_storage_limit_are_still_fenced_and_linked(limited):
-    """A stale fence is rejected, and each `Mnc-Previous` header points to the previous event."""
+    """Near the NATS account's storage limit, mnc sends events one by one, not in atomic batches.
+
+    A stale fence is still rejected, and each event's `Mnc-Previous` header still has the sequence
+    number of the previous event.
+    """
     harness = await limited()
     first = await harness.port.publish(batch_of(harness, 1, 2))
     await harness.port.publish(batch_of(harness, 3, 4, fence=first))
@@ -97,7 +109,11 @@ async def test_events_sent_singly_near_the_storage_limit_are_still_fenced_and_li
 
 
 async def test_the_previous_event_header_skips_a_dead_letter_when_events_are_sent_singly(limited):
-    """Consumers of events don't receive the dead letter, and would report it as a lost event."""
+    """Near the NATS account's storage limit, mnc sends events one by one, not in atomic batches.
+
+    Each event's `Mnc-Previous` header points to the previous event, so that consumers can detect
+    gaps. Consumers don't receive dead letters, so a pointer to one would look like a lost event.
+    """
     harness = await limited()
     batch, subject = batch_of(harness, 1, 2, 3), dead_letter_subject("cs", "users")
     batch.events[1] = dead_letter(batch.events[1], NatsRefusedError("poison"), subject=subject)
@@ -116,7 +132,11 @@ async def test_publishing_stops_at_the_first_event_that_exceeds_the_accounts_sto
 
 
 async def test_events_resent_to_a_work_queue_near_the_storage_limit_are_deduplicated(limited):
-    """Consumers remove events from a work queue, so mnc may resend some that it has stored."""
+    """Near the NATS account's storage limit, mnc sends events one by one, not in atomic batches.
+
+    An event that is sent twice must still be stored once. Resending is normal with work-queue
+    retention, where consumers remove the messages that show what was already published.
+    """
     harness = await limited(retention="workqueue")
     fence = await harness.port.publish(batch_of(harness, 1, 2))
     await harness.port.publish(batch_of(harness, 2, 3, fence=fence))
@@ -127,7 +147,11 @@ async def test_events_resent_to_a_work_queue_near_the_storage_limit_are_deduplic
 async def test_a_stream_with_a_subject_transform_gets_one_event_per_batch_near_the_storage_limit(
     limited,
 ):
-    """Each event is sent atomically with its marker, since mnc can't find it by its subject."""
+    """Near the account's storage limit, each event is sent atomically with a marker of its own.
+
+    Other streams get ordinary messages at that point, and after a failure mnc finds the stored
+    events by subject. That is impossible if the stream rewrites their subjects.
+    """
     transform = {
         "src": "cs.*.*.*",
         "dest": "events.{{wildcard(1)}}.{{wildcard(2)}}.{{wildcard(3)}}",

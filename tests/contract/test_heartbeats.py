@@ -11,7 +11,11 @@ from mnc.mongo.checkpoints.heartbeats import MongoHeartbeats, Usage
 async def test_reading_heartbeats_examines_no_other_document(
     mongo_connection, mongo_client, database
 ):
-    """Every instance reads heartbeats every four seconds, among up to 20,000 checkpoints."""
+    """The query for heartbeats uses an index instead of scanning up to 20,000 checkpoints.
+
+    Heartbeats are documents by which connectors that share a checkpoint collection detect each
+    other. Every instance reads them every four seconds.
+    """
     heartbeats = MongoHeartbeats(mongo_connection, collection=TOKENS_COLLECTION)
     db = mongo_client[database]
     others = [{"kind": "store"}, {"kind": "streams"}, {"stream": "cs"}, {"cluster": "a"}, 7, "z"]

@@ -60,7 +60,10 @@ async def test_an_existing_stream_keeps_the_settings_that_its_operator_chose(jet
     ],
 )
 async def test_the_stream_is_checked_again_only_after_a_nats_failure(jetstream, failures, is_asked):
-    """After a MongoDB failure, or none, `prepare` doesn't check that the stream still exists."""
+    """Before restarting failed lanes, mnc recreates a missing stream only if the error was in NATS.
+
+    After a MongoDB error, or no error, mnc doesn't check that the stream still exists.
+    """
     await jetstream.port.prepare([])
     await jetstream.delete()
     await jetstream.port.prepare(failures)
@@ -140,7 +143,11 @@ async def test_a_marker_is_plain_json_with_the_documented_fields(jetstream):
 
 
 async def test_the_loss_of_a_marker_is_detected_even_after_a_new_marker_was_written(jetstream):
-    """A collection that recovers first must not hide the data loss from idle collections."""
+    """A purge is still reported as data loss after an active collection has published again.
+
+    mnc detects data loss by checking that its recent markers still exist. Idle collections rely on
+    that check, because they publish no batch that could fail.
+    """
     port = jetstream.port
     await port.ensure()
     await port.publish(batch_of(jetstream, 1))
@@ -151,7 +158,11 @@ async def test_the_loss_of_a_marker_is_detected_even_after_a_new_marker_was_writ
 
 
 async def test_a_missing_marker_is_not_reported_as_data_loss_after_its_writer_was_closed(jetstream):
-    """A dropped collection's marker expires, which must not make all others recheck theirs."""
+    """Once mnc stops publishing a collection, it no longer expects its marker to exist.
+
+    A dropped collection's marker expires by design. Treating that as data loss would make all other
+    collections recheck their positions.
+    """
     port = jetstream.port
     await port.ensure()
     await port.publish(batch_of(jetstream, 1, collection="movies"))

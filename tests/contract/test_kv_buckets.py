@@ -99,7 +99,10 @@ async def _begin(server, nursery):
 async def test_keys_written_before_a_collection_drop_are_purged_from_the_bucket(
     version, start_own_nats, nursery
 ):
-    """The purge includes each key's history, but spares keys that were reinserted afterwards."""
+    """When a collection is dropped, its documents are removed from its NATS key-value bucket.
+
+    The purge includes each key's history, but spares keys that were reinserted afterwards.
+    """
     it = await _begin(server := start_own_nats(version=version), nursery)
     await it.publish("insert", "early")
     assert await it.bucket.ensure(_FORM)
@@ -124,7 +127,11 @@ async def test_keys_written_before_a_collection_drop_are_purged_from_the_bucket(
 async def test_a_watcher_of_two_keys_misses_nothing_when_one_is_removed(
     version, start_own_nats, nursery
 ):
-    """Before nats-server 2.15.1, a rollup of one key would move the watcher past the other."""
+    """`mnc` removes one key from a key-value bucket while a consumer has yet to read another key.
+
+    Before nats-server 2.15.1, removing the key with a `Nats-Rollup` header would make a consumer of
+    both keys skip the unread one.
+    """
     it = await _begin(server := start_own_nats(version=version), nursery)
     await it.bucket.ensure(_FORM)
     config = {"durable_name": "watcher", "filter_subjects": ["$KV.users.1", "$KV.users.2"]}
@@ -137,7 +144,11 @@ async def test_a_watcher_of_two_keys_misses_nothing_when_one_is_removed(
 
 
 async def test_tombstones_in_a_bucket_expire_except_for_the_newest(start_own_nats, nursery):
-    """nats-server needs the newest copied message to resume sourcing after a restart."""
+    """`mnc` gives the entries of deleted keys a TTL, unless the entry is the last one copied.
+
+    nats-server fills the key-value bucket by copying events from the stream. After a restart, the
+    server needs the last copied message to know where to continue.
+    """
     it = await _begin(server := start_own_nats(), nursery)
     await it.bucket.ensure(_FORM)
     assert await it.bucket.expire_deletions() == 0
@@ -164,7 +175,11 @@ async def test_tombstones_in_a_bucket_expire_except_for_the_newest(start_own_nat
 async def test_a_bucket_follows_its_source_stream_after_that_stream_is_recreated(
     version, start_own_nats, nursery
 ):
-    """On its own, nats-server would wait until the new stream reached the old sequence number."""
+    """A key-value bucket keeps receiving events after mnc's stream is deleted and recreated.
+
+    nats-server fills the key-value bucket by copying events from the stream. Without mnc's help,
+    the server would wait until the new stream reached the old sequence number.
+    """
     it = await _begin(server := start_own_nats(version=version), nursery)
     await it.bucket.ensure(_FORM)
     await it.publish("insert", *range(5))
@@ -183,9 +198,11 @@ async def test_a_bucket_follows_its_source_stream_after_that_stream_is_recreated
 async def test_a_bucket_follows_its_source_stream_again_after_that_stream_lost_messages(
     start_own_nats, nursery
 ):
-    """A restored stream reuses sequence numbers, which nats-server skips as already copied.
+    """After the stream is restored from a backup, its key-value bucket receives new events again.
 
-    The bucket receives new events again, and is marked as incomplete.
+    nats-server fills the key-value bucket by copying events from the stream. A restored stream
+    reuses sequence numbers, which the server skips as already copied, so the bucket is also marked
+    as incomplete.
     """
     it = await _begin(server := start_own_nats(), nursery)
     await it.publish("insert", 1)
@@ -212,9 +229,11 @@ async def test_a_bucket_follows_its_source_stream_again_after_that_stream_lost_m
 async def test_a_changed_bucket_source_is_a_conflict_unless_the_server_has_restarted(
     start_own_nats, nursery
 ):
-    """After a restart, the change may come from a restored backup, so mnc repairs the source.
+    """`mnc` finds that its key-value bucket is now configured to copy from a different stream.
 
-    While mnc stays connected, the change is attributed to another connector.
+    If mnc has stayed connected, it assumes that another connector took the bucket, and raises an
+    error. After a NATS restart, the cause may be a restored backup, so mnc repairs the
+    configuration.
     """
     it = await _begin(server := start_own_nats(), nursery)
     await it.bucket.ensure(_FORM)
@@ -247,7 +266,11 @@ async def test_a_full_bucket_is_reported(start_own_nats, nursery):
 
 
 async def test_a_full_bucket_still_reports_the_last_event_that_it_copied(start_own_nats, nursery):
-    """After a restart, mnc uses that event to detect whether uncopied events have expired."""
+    """A full key-value bucket stops copying events from the stream, but shows how far it got.
+
+    After a restart, mnc uses that sequence number to detect whether events expired from the stream
+    before they were copied.
+    """
     it = await _begin(server := start_own_nats(), nursery)
     await it.bucket.ensure(_FORM)
     change_stream(server.url, "KV_users", max_bytes=5000)
@@ -263,7 +286,11 @@ async def test_a_full_bucket_still_reports_the_last_event_that_it_copied(start_o
 async def test_a_former_owner_cannot_rebuild_the_bucket_with_outdated_settings(
     start_own_nats, nursery
 ):
-    """The rebuild would restore old versions of documents, with fields that are now hidden."""
+    """A collection's new owner has rebuilt its key-value bucket, and the old owner can't undo that.
+
+    A rebuild with the old settings would restore old versions of documents, with fields that the
+    new settings hide.
+    """
     it = await _begin(server := start_own_nats(), nursery)
     await it.mark(_FORM)
     await it.bucket.ensure(_FORM, has_markers=True)
@@ -280,7 +307,11 @@ async def test_a_former_owner_cannot_rebuild_the_bucket_with_outdated_settings(
 async def test_a_former_owner_does_not_point_a_moved_bucket_back_at_the_old_stream(
     start_own_nats, nursery
 ):
-    """The former owner reconnects, as after a long freeze, and must not displace the new one."""
+    """A collection's new owner has switched its key-value bucket to copy from another stream.
+
+    The former owner then reconnects, as after a long freeze. It must fail rather than switch the
+    bucket back.
+    """
     it = await _begin(server := start_own_nats(), nursery)
     await it.bucket.ensure(_FORM)
     await _ask(server, "STREAM.CREATE.moved", name="moved", subjects=["moved.>"])
@@ -296,7 +327,11 @@ async def test_a_former_owner_does_not_point_a_moved_bucket_back_at_the_old_stre
 async def test_a_purge_planned_before_a_bucket_was_recreated_removes_no_keys(
     start_own_nats, nursery
 ):
-    """The recreated bucket reuses the same sequence numbers for documents that still exist."""
+    """After a collection drop, mnc purges its key-value bucket up to the drop's sequence number.
+
+    If the bucket is recreated just before the purge, the purge must fail: the same sequence numbers
+    now belong to documents that exist.
+    """
     it = await _begin(server := start_own_nats(), nursery)
     await it.bucket.ensure(_FORM)
     await it.publish("insert", 1, 2)

@@ -29,9 +29,10 @@ async def _chain(harness):
 async def test_each_event_links_to_the_previous_event_of_its_collection_even_after_a_restart(
     jetstream, connect
 ):
-    """Links skip markers and the events of other collections.
+    """An event's `Mnc-Previous` header has the sequence number of its collection's previous event.
 
-    The marker stores the last link, so a restart doesn't hide that the last event was deleted.
+    The header skips markers and other collections' events. The marker also stores the last event's
+    number, so consumers can detect the gap even if that event is deleted before mnc restarts.
     """
     port = jetstream.port
     await port.ensure()
@@ -56,9 +57,10 @@ async def test_each_event_links_to_the_previous_event_of_its_collection_even_aft
 async def test_an_event_links_to_its_predecessor_even_if_the_predecessor_has_expired(
     jetstream, stored, removed, link
 ):
-    """Linking to an older event that is still stored would hide the loss from consumers.
+    """An event's `Mnc-Previous` header has the sequence number of its collection's previous event.
 
-    In this scenario, only the checkpoint has the expired event's sequence number.
+    Here that event has expired, and only the checkpoint still has its number. Pointing to an older
+    event that is still stored would hide the loss from consumers.
     """
     port, fence = jetstream.port, 0
     await port.ensure()
@@ -75,7 +77,11 @@ async def test_an_event_links_to_its_predecessor_even_if_the_predecessor_has_exp
 
 @on_fake_server_too
 async def test_the_event_after_a_partly_stored_batch_links_to_the_last_stored_event(jetstream):
-    """The stream filled up during the batch, so two events were stored without their marker."""
+    """An event's `Mnc-Previous` header has the sequence number of its collection's previous event.
+
+    Here the stream fills up during a batch, so two events are stored without their marker. The next
+    event must point to the second of them.
+    """
     port = jetstream.port
     await port.ensure()
     await port.read_position("users")
@@ -90,7 +96,11 @@ async def test_the_event_after_a_partly_stored_batch_links_to_the_last_stored_ev
 
 @on_fake_server_too
 async def test_an_event_gets_no_predecessor_link_if_a_partly_stored_batch_was_purged(jetstream):
-    """The writer can't know what was stored, and a link to an older event would hide the loss."""
+    """The `Mnc-Previous` header, which points to the previous event, is omitted if that is unknown.
+
+    A batch fails midway, and its events are purged before mnc can check which were stored. Pointing
+    to an older event would hide that loss from consumers.
+    """
     port = jetstream.port
     await port.ensure()
     await port.read_position("users")
@@ -109,7 +119,10 @@ async def test_an_event_gets_no_predecessor_link_if_a_partly_stored_batch_was_pu
 async def test_the_payload_size_check_leaves_room_for_a_long_previous_event_header(
     start_own_nats, connect
 ):
-    """If the header pushed an event over `max_payload`, every retry would cause a disconnect."""
+    """An event's size includes its `Mnc-Previous` header, which can contain a long subject.
+
+    If the header pushed an event over `max_payload`, every retry would cause a disconnect.
+    """
     url = start_own_nats(extra_config="max_payload: 4096").url
     words = ".".join(["w" * 40] * 8)
     port = await connect(url, "cs", template=f"{{stream}}.{words}.{{collection}}.{{id}}")

@@ -67,7 +67,11 @@ async def _own(harness, port, nursery):
 async def test_renewing_a_marker_keeps_the_fence_and_the_link_to_the_last_event(
     jetstream, connect, nursery
 ):
-    """Renewal copies an idle marker to the stream's end, which must not disturb publishing."""
+    """After a marker is renewed, its owner can still publish with the fence that it had before.
+
+    Renewal copies an idle collection's marker to the end of the stream. The next event's
+    `Mnc-Previous` header must still point to the last event.
+    """
     port = jetstream.port
     fence = await _own(jetstream, port, nursery)
     await _grow(jetstream, 3 * _NEAR_BYTES)
@@ -86,7 +90,10 @@ async def test_renewing_a_marker_keeps_the_fence_and_the_link_to_the_last_event(
 
 
 async def test_an_idle_marker_is_renewed_repeatedly_in_a_stream_with_a_max_age(jetstream, nursery):
-    """On startup, nats-server removes all messages older than `max_age`, whatever their TTL."""
+    """An idle collection's marker is rewritten regularly, so it never gets older than `max_age`.
+
+    On startup, nats-server removes all messages older than `max_age`, whatever their TTL.
+    """
     await jetstream.port.ensure()
     await jetstream.amend({"max_age": 4 * _S, "duplicate_window": _S})
     fence = await _own(jetstream, jetstream.port, nursery)
@@ -98,7 +105,11 @@ async def test_an_idle_marker_is_renewed_repeatedly_in_a_stream_with_a_max_age(j
 async def test_a_former_owner_does_not_renew_a_marker_that_its_successor_has_replaced(
     jetstream, connect, nursery
 ):
-    """A second collection's marker is renewed meanwhile, which proves that renewal did run."""
+    """After a takeover, the old owner leaves the collection's marker alone.
+
+    Renewal copies an idle collection's marker to the end of the stream. A second collection's
+    marker is renewed meanwhile, which proves that renewal did run.
+    """
     port = jetstream.port
     fence = await _own(jetstream, port, nursery)
     port.open("movies").keep_marker()
@@ -114,7 +125,11 @@ async def test_a_former_owner_does_not_renew_a_marker_that_its_successor_has_rep
 async def test_a_marker_renewal_that_arrives_after_a_takeover_is_rejected(
     jetstream, connect, monkeypatch
 ):
-    """An owner may freeze between reading its marker and storing the copy."""
+    """An owner reads its marker to renew it, freezes, and writes the copy after a takeover.
+
+    Renewal copies an idle collection's marker to the end of the stream. The late copy must not
+    replace the new owner's marker.
+    """
     port, store, fences = jetstream.port, StreamApi.store, []
     await port.ensure()
     await port.read_position("users")
@@ -159,7 +174,11 @@ async def _store_unmarked(harness, number):
 async def test_renewing_a_marker_does_not_hide_an_event_that_was_stored_after_it(
     jetstream, connect, monkeypatch, sender
 ):
-    """A partly stored batch leaves such an event, which would be published twice if missed."""
+    """An event that a partly stored batch left after the marker still counts towards the position.
+
+    Renewal copies an idle collection's marker to the end of the stream. The event then precedes the
+    marker, and would be published twice if mnc overlooked it.
+    """
     port = await _take_over(jetstream, connect)
     fence = await port.publish(batch_of(jetstream, 1, 2))
 
@@ -182,7 +201,12 @@ async def test_renewing_a_marker_does_not_hide_an_event_that_was_stored_after_it
 async def test_a_writer_must_rewrite_a_marker_that_another_process_renewed_before_publishing(
     jetstream, connect
 ):
-    """The other process assumes that no events follow its renewal, and could later hide them."""
+    """If another process has renewed the marker, events are rejected until a new marker is written.
+
+    Renewal copies an idle collection's marker to the end of the stream. The renewing process
+    assumes that no events follow its copy, so its next copy could hide such events, and they would
+    be published twice.
+    """
     port = await _take_over(jetstream, connect)
     fence = await port.publish(batch_of(jetstream, 1, 2))
     await _renew_after_growth(jetstream, await _take_over(jetstream, connect))
@@ -197,7 +221,11 @@ async def test_a_writer_must_rewrite_a_marker_that_another_process_renewed_befor
 async def test_repeated_marker_renewals_search_the_stream_for_events_at_most_once(
     jetstream, connect, monkeypatch, has_restarted, expected
 ):
-    """Needless searches are visible to operators: JetStream counts each miss as an API error."""
+    """Only the first renewal after a restart checks for events that were stored without a marker.
+
+    Renewal copies an idle collection's marker to the end of the stream. Repeating the check would
+    be visible to operators, because JetStream counts each empty search as an API error.
+    """
     port = await _take_over(jetstream, connect)
     await port.publish(batch_of(jetstream, 1, 2))
     port = await _take_over(jetstream, connect) if has_restarted else port
@@ -221,6 +249,11 @@ async def test_each_batch_replaces_the_marker_even_after_a_restart(jetstream, co
 async def test_superseded_markers_are_counted_across_restarts_and_removed_at_a_threshold(
     jetstream, connect, monkeypatch
 ):
+    """Old markers pile up where removing them is expensive, until a cleanup removes them at once.
+
+    The threshold here is 20 markers. Two successive processes write 11 each, so the cleanup runs
+    only if the count survives the restart.
+    """
     monkeypatch.setattr(marker_placement, "_MIN_BUDGET", 20)
     _, fence = await _leave_behind(jetstream, connect)
     for numbers, expected in (range(3, 14), 12), (range(14, 25), 1):
@@ -234,7 +267,10 @@ async def test_superseded_markers_are_counted_across_restarts_and_removed_at_a_t
 async def test_a_burst_of_batches_does_not_fill_a_small_stream_with_superseded_markers(
     jetstream, connect
 ):
-    """A batch removes the old markers, because the periodic cleanup would come too late."""
+    """If old markers pile up in a nearly full stream, the next batch removes them.
+
+    They are normally left to a periodic cleanup, which would come too late during a burst.
+    """
     port, fence = await _leave_behind(jetstream, connect, max_msgs=143)
     for number in range(3, 101):
         fence = await port.publish(batch_of(jetstream, number, fence=fence))
@@ -256,7 +292,11 @@ async def _leave_behind(harness, connect, **config):
 async def test_a_marker_far_back_in_the_stream_is_left_in_place_but_its_fence_becomes_stale(
     jetstream, connect
 ):
-    """Removing such a marker is expensive, so every process appends its new markers instead."""
+    """An old marker that is followed by much data stays in the stream, but only the newest counts.
+
+    To remove a marker, nats-server scans all messages that were stored after it. So new markers are
+    appended, and a batch that expects the old one is rejected.
+    """
     port, old = await _leave_behind(jetstream, connect)
     second = await port.publish(batch_of(jetstream, 3, fence=old))
     other = await connect(jetstream.url, jetstream.name)
@@ -270,7 +310,11 @@ async def test_a_marker_far_back_in_the_stream_is_left_in_place_but_its_fence_be
 async def test_a_marker_far_back_in_the_stream_is_copied_to_the_end_and_removed_later(
     jetstream, connect
 ):
-    """The original is removed when that is cheap: here, once the messages after it are purged."""
+    """An idle collection's marker that is followed by much data is copied, but not yet removed.
+
+    To remove a marker, nats-server scans all messages that were stored after it. So the original
+    stays until that is cheap: here, until those messages are purged.
+    """
     port, old = await _leave_behind(jetstream, connect, max_age=3600 * _S)
     port.open("users").keep_marker()
     await port.renew_markers()
@@ -284,7 +328,11 @@ async def test_a_marker_far_back_in_the_stream_is_copied_to_the_end_and_removed_
 async def test_a_marker_that_can_expire_is_immediately_superseded_by_a_permanent_copy(
     jetstream, connect
 ):
-    """Release 5e662fa2 wrote such markers. If one expired, an older marker would apply again."""
+    """On takeover, a marker without `Nats-TTL: never` is rewritten with that header.
+
+    mnc version 5e662fa2 wrote such markers. If one expired, an older marker that is still in the
+    stream would become the current one again.
+    """
     await _leave_behind(jetstream, connect)
     (old,) = await _markers(jetstream)
     await trio.to_thread.run_sync(publish_message, jetstream.url, old.subject, old.payload)
@@ -296,7 +344,10 @@ async def test_a_marker_that_can_expire_is_immediately_superseded_by_a_permanent
 async def test_the_old_marker_is_always_replaced_if_the_stream_allows_one_message_per_subject(
     jetstream, connect
 ):
-    """Such a stream would reject a second marker that was appended on the same subject."""
+    """`mnc` removes the previous marker even where that is slow and it would normally just append.
+
+    With `max_msgs_per_subject: 1`, this stream would reject a second marker on the same subject.
+    """
     limit = {"max_msgs_per_subject": 1, "discard_new_per_subject": True}
     port, fence = await _leave_behind(jetstream, connect, **limit)
     fence = await port.publish(batch_of(jetstream, 3, fence=fence))
@@ -320,7 +371,11 @@ async def test_the_newest_marker_still_determines_the_position_after_all_events_
 
 
 async def test_a_message_is_not_considered_expired_while_the_stream_has_an_older_event(jetstream):
-    """Retention removes the oldest messages first, which distinguishes expiry from data loss."""
+    """`mnc` must distinguish expired messages from lost ones, because it republishes lost events.
+
+    Retention removes the oldest messages first, so a message can't have expired if an older event
+    is still stored.
+    """
     await jetstream.port.ensure()
     await jetstream.amend({"max_age": 3600 * _S})
     await jetstream.port.publish(replace(mark_of(reached_at(0, 0)), collection="movies"))
@@ -334,7 +389,11 @@ async def test_a_message_is_not_considered_expired_while_the_stream_has_an_older
 async def test_the_check_for_expired_events_is_not_misled_by_a_concurrent_marker_update(
     jetstream, monkeypatch, has_older_event
 ):
-    """Collections restart together. Mistaking expiry for data loss would republish events."""
+    """`mnc` decides whether a missing event expired or was lost by looking for older events.
+
+    During that check, another collection replaces its marker, which was the stream's oldest
+    message. The result must not change: mistaking expiry for data loss would republish events.
+    """
     port, find = jetstream.port, StreamApi.find
     await port.ensure()
     first = await port.publish(replace(mark_of(reached_at(0, 0)), collection="movies"))
@@ -354,7 +413,11 @@ async def test_the_check_for_expired_events_is_not_misled_by_a_concurrent_marker
 async def test_a_dropped_collections_marker_does_not_expire_while_an_older_marker_remains(
     jetstream, connect, nats_session
 ):
-    """Expiry would make the older marker current, and a stalled owner's fence valid again."""
+    """A dropped collection's last marker normally gets a TTL, but not if earlier markers remain.
+
+    Its expiry would make an earlier marker current again, so a frozen former owner that still
+    expects that marker could publish.
+    """
     await _leave_behind(jetstream, connect)
     api = StreamApi(nats_session, stream=jetstream.name)
     assert await ReleasedMarkers(api, StreamSubjects(api.stream)).expire("users", before=token(9))
@@ -366,7 +429,11 @@ async def test_a_dropped_collections_marker_does_not_expire_while_an_older_marke
 async def test_the_marker_that_records_the_cleanup_of_dropped_collections_is_renewed(
     jetstream, nats_session, nursery
 ):
-    """This per-database marker must outlive the stream's `max_age`, as position markers do."""
+    """This special marker is rewritten regularly, so that the stream's `max_age` can't remove it.
+
+    The marker records up to which position mnc has deleted the checkpoints and markers of dropped
+    collections, so that their events aren't published again.
+    """
     await jetstream.port.ensure()
     await jetstream.amend({"max_age": 4 * _S, "duplicate_window": _S})
     api = StreamApi(nats_session, stream=jetstream.name)

@@ -28,6 +28,11 @@ async def _allow_batches(unchangeable):
 
 
 async def test_switching_from_chained_to_atomic_publishing_keeps_the_position(unchangeable):
+    """When atomic batches are enabled on a stream, publishing resumes after its last event.
+
+    In chained mode, for streams without atomic batches, mnc writes no markers and uses the last
+    event as the position.
+    """
     port = unchangeable.port
     await port.ensure()
     await port.publish(batch_of(unchangeable, 1, 2))
@@ -40,6 +45,11 @@ async def test_switching_from_chained_to_atomic_publishing_keeps_the_position(un
 
 
 async def test_switching_from_atomic_to_chained_publishing_keeps_the_position(unchangeable):
+    """When atomic batches are disabled on a stream, publishing resumes from its last marker.
+
+    In chained mode, for streams without atomic batches, mnc writes no markers and uses the last
+    event as the position.
+    """
     port = unchangeable.port
     await _allow_batches(unchangeable)
     await port.ensure()
@@ -55,6 +65,11 @@ async def test_switching_from_atomic_to_chained_publishing_keeps_the_position(un
 async def test_a_writer_in_chained_mode_is_fenced_out_when_a_writer_in_atomic_mode_takes_over(
     unchangeable, connect
 ):
+    """The new owner's marker makes the old owner's next batch fail, although their modes differ.
+
+    In chained mode, for streams without atomic batches, mnc writes no markers and uses the last
+    event as the position.
+    """
     await unchangeable.port.ensure()
     fence = await unchangeable.port.publish(batch_of(unchangeable, 1, 2))
     await _allow_batches(unchangeable)
@@ -69,7 +84,12 @@ async def test_a_writer_in_chained_mode_is_fenced_out_when_a_writer_in_atomic_mo
 async def test_a_takeover_from_an_active_writer_in_chained_mode_misses_no_event(
     unchangeable, connect
 ):
-    """After writing its marker, the new owner sees every event stored before that marker."""
+    """A new owner writes its marker while the old owner is still publishing in chained mode.
+
+    In chained mode, for streams without atomic batches, mnc writes no markers and uses the last
+    event as the position. The position that the new owner then reads must include every event
+    stored before its marker.
+    """
     await unchangeable.port.ensure()
     await _allow_batches(unchangeable)
     other = await connect(unchangeable.port_url, unchangeable.name)
@@ -105,7 +125,7 @@ async def test_a_takeover_from_an_active_writer_in_chained_mode_misses_no_event(
 async def test_an_old_event_that_is_republished_after_the_marker_does_not_move_the_position(
     unchangeable,
 ):
-    """An operator may manually publish a copy of an old event."""
+    """An operator's manual copy of an old event must not move the position backwards."""
     port = unchangeable.port
     await _allow_batches(unchangeable)
     await port.ensure()
@@ -116,7 +136,11 @@ async def test_an_old_event_that_is_republished_after_the_marker_does_not_move_t
 
 
 async def test_a_writer_must_reread_its_position_after_the_publishing_mode_changes(unchangeable):
-    """Each mode has its own kind of fence, so publishing fails until the position is reread."""
+    """When atomic batches become available, publishing fails until the position is read again.
+
+    The fence is the marker's sequence number with atomic batches, and the last event's without
+    them, so the old fence no longer applies.
+    """
     port = unchangeable.port
     await port.ensure()
     assert await port.read_position("users") is None
@@ -147,7 +171,10 @@ async def test_a_running_writer_switches_to_atomic_batches_once_they_become_avai
 
 
 async def test_atomic_mode_does_not_require_a_dead_letter_subject(unchangeable):
-    """The missing subject causes an error only when a dead letter is actually published."""
+    """A stream whose subjects lack `cs_deadletter` can still be published to with atomic batches.
+
+    The missing subject causes an error only when a dead letter is actually published.
+    """
     subjects = StreamSubjects(unchangeable.name)
     flags = dict.fromkeys(("allow_atomic", "allow_rollup_hdrs", "allow_msg_ttl"), True)
     await unchangeable.amend({"subjects": subjects.stored[:-1], **flags})
@@ -166,7 +193,12 @@ async def test_atomic_mode_does_not_require_a_dead_letter_subject(unchangeable):
 async def test_a_writer_in_chained_mode_cannot_resume_after_a_new_owners_marker(
     unchangeable, connect
 ):
-    """The new owner checks only the marker, so it would duplicate events stored after it."""
+    """A former owner stays fenced out, even if it rechecks its position or updates its fence.
+
+    In chained mode, for streams without atomic batches, mnc writes no markers and uses the last
+    event as the position. The new owner uses atomic batches and checks only its marker, so it would
+    duplicate events that the former owner stored after that marker.
+    """
     await unchangeable.port.ensure()
     fence = await unchangeable.port.publish(batch_of(unchangeable, 1, 2))
     await unchangeable.port.publish(batch_of(unchangeable, 3, fence=fence))
@@ -182,7 +214,10 @@ async def test_a_writer_in_chained_mode_cannot_resume_after_a_new_owners_marker(
 
 
 async def test_batch_headers_are_added_to_each_event_in_both_publishing_modes(unchangeable):
-    """Headers such as `traceparent` also count towards the payload limit."""
+    """Headers such as `traceparent` reach every event of a batch, with or without atomic batches.
+
+    These headers also count towards the payload limit.
+    """
     port = unchangeable.port
     headers = {"traceparent": "00-1-2-01"}
     await port.ensure()
@@ -200,7 +235,7 @@ async def test_batch_headers_are_added_to_each_event_in_both_publishing_modes(un
 
 
 async def test_an_in_memory_stream_gets_an_atomic_batch_even_for_a_single_event(in_memory):
-    """Atomic batches are cheap when the server doesn't have to write them to files."""
+    """`mnc` avoids small atomic batches only where the server would write each one to a file."""
     await in_memory.port.ensure()
     await in_memory.port.publish(batch_of(in_memory, 1))
     messages = await trio.to_thread.run_sync(read_messages, in_memory.url, in_memory.name)
@@ -208,7 +243,10 @@ async def test_an_in_memory_stream_gets_an_atomic_batch_even_for_a_single_event(
 
 
 async def test_a_stream_that_transforms_event_subjects_always_gets_atomic_batches(jetstream):
-    """After a partial write, mnc couldn't find the stored events under their new subjects."""
+    """`mnc` may send small batches as ordinary messages, but not if the stream rewrites subjects.
+
+    If such a batch were only partly stored, mnc couldn't find its events under their new subjects.
+    """
     transform = {"src": f"{jetstream.name}.>", "dest": "moved.>"}
     await jetstream.ask("STREAM.CREATE", {"name": jetstream.name, "subject_transform": transform})
     port = jetstream.port
@@ -245,7 +283,10 @@ async def test_a_subject_transform_is_rejected_on_a_server_without_atomic_batche
 async def test_markers_are_considered_durable_unless_the_streams_retention_may_remove_them(
     jetstream,
 ):
-    """The checkpoint in MongoDB may lag only if the marker in the stream is durable."""
+    """A short `max_age`, or a size limit with `discard: old`, can remove a stream's markers.
+
+    mnc lets the checkpoint in MongoDB lag behind only if it can rely on the marker to stay.
+    """
     await jetstream.port.ensure()
     for settings, is_lasting in (
         ({"max_age": 3600 * 10**9}, False),  # an outage of an hour would remove them
@@ -262,5 +303,6 @@ async def test_markers_are_considered_durable_unless_the_streams_retention_may_r
 async def test_a_stream_without_atomic_batches_is_not_considered_to_have_durable_markers(
     unchangeable,
 ):
+    """Such a stream has no markers, so mnc must keep the checkpoints in MongoDB up to date."""
     await unchangeable.port.ensure()
     assert not unchangeable.port.has_lasting_markers

@@ -103,7 +103,11 @@ async def _start_lane(stream, collection):
 async def test_a_restart_reads_positions_without_downloading_each_collections_large_event(
     nursery, start_own_nats, start_stream, version, fetched
 ):
-    """No event is downloaded if there are markers, and at most two on a server without them."""
+    """The last event of each of 20 collections is large, and fetching them all would be slow.
+
+    With markers, no event is downloaded. On nats-server 2.11, where the position comes from the
+    last event, at most two are downloaded in full.
+    """
     server = start_own_nats(version=version)
     numbers = {f"tenant{number}": number for number in range(1, 21)}
     stream = await start_stream(server.url)
@@ -126,7 +130,11 @@ async def test_a_restart_reads_positions_without_downloading_each_collections_la
 async def test_an_event_is_found_after_a_restart_even_if_a_later_marker_has_an_older_position(
     nursery, start_own_nats, start_stream
 ):
-    """An event is stored without its marker, the old marker is rewritten, and mnc crashes."""
+    """Stored events count towards the position even if a later marker has an older position.
+
+    After a failed batch, mnc rewrites the old marker before it checks which events were stored. If
+    mnc crashes at that point, the next start must find the event, or it would be published twice.
+    """
     server = start_own_nats()
     link = Proxy(server.port)
     await nursery.start(link.run)
@@ -156,6 +164,12 @@ async def test_an_event_is_found_after_a_restart_even_if_a_later_marker_has_an_o
 async def test_restarting_after_large_events_does_not_disconnect_a_leaf_node_from_its_hub(
     start_own_nats, start_stream, config, version
 ):
+    """On startup, mnc finds its position without fetching a large last event in one reply.
+
+    That reply is in base64 and could exceed `max_payload`, which makes a NATS leaf node drop its
+    connection to the hub.
+    """
+
     def start(**options):
         return start_own_nats(**options, version=version if "jetstream" not in options else None)
 
@@ -200,7 +214,11 @@ async def hub_cluster(start_own_nats, start_session):
 async def test_a_lookup_through_a_leaf_node_finds_the_newest_message_of_a_replicated_stream(
     hub_cluster,
 ):
-    """Lookups use temporary consumers, which may run on any replica and are limited to four."""
+    """Behind a NATS leaf node, mnc reads a subject's last message with a temporary consumer.
+
+    The result must be current although the consumer may run on any replica. Repeated lookups must
+    also work if the stream allows only four consumers.
+    """
     cluster, leaf, api = hub_cluster
     change_stream(cluster.url, "cs", max_consumers=4)
     lookup, payload = MessageLookup(api, is_exclusive=True), b"x" * _LARGE_BYTES
@@ -215,7 +233,10 @@ async def test_a_lookup_through_a_leaf_node_finds_the_newest_message_of_a_replic
 async def test_a_headers_only_lookup_works_in_an_account_that_requires_three_replicas(
     start_own_nats, nursery, tmp_path
 ):
-    """The lookup needs a consumer, and an R3-only account rejects consumers with one replica."""
+    """`mnc` reads the headers of a large message with a temporary consumer, to avoid its payload.
+
+    A NATS account that allows only three replicas would reject a consumer with one replica.
+    """
     operator, creds = Operator(), tmp_path / "user.creds"
     creds.write_text(operator.creds())
     config = operator.server_config({"R3": {"disk_storage": 2**30, "streams": 1, "consumer": 100}})
@@ -241,10 +262,10 @@ async def test_a_headers_only_lookup_works_in_an_account_that_requires_three_rep
 async def test_a_new_consumer_is_read_although_its_first_requests_are_dropped(
     hub_cluster, monkeypatch
 ):
-    """NATS drops pull requests silently until a consumer's subscription has crossed the routes.
+    """`mnc` repeats a pull request that a newly created JetStream consumer doesn't answer.
 
-    That race can't be provoked from outside, so the first two requests to each consumer are dropped
-    here.
+    A NATS cluster silently drops such requests until the other servers know of the consumer. That
+    race can't be provoked from outside, so the test drops each consumer's first two requests.
     """
     cluster, _, api = hub_cluster
     send_now, requests = api.session.send_now, Counter()
@@ -270,7 +291,11 @@ async def test_a_new_consumer_is_read_although_its_first_requests_are_dropped(
 async def test_a_hubs_lower_max_payload_is_detected_through_a_leaf_node_and_named_in_the_error(
     start_own_nats, start_stream
 ):
-    """Once the limit is known, large events cause no more disconnects, and small ones pass."""
+    """An event that fits a NATS leaf node's `max_payload` but not its hub's disconnects the two.
+
+    mnc then determines the hub's limit. It rejects further large events before sending them, and
+    still publishes small ones.
+    """
     leaf = LeafNode(start_own_nats, hub_max_payload=300_000)
     stream = await start_stream(leaf.url, "hub", ack_timeout_s=2)
     with pytest.raises(NatsError):
@@ -298,7 +323,10 @@ def linked_leaf(start_own_nats):
 async def test_a_broken_or_slow_connection_to_the_hub_is_not_mistaken_for_a_payload_limit(
     linked_leaf, start_stream
 ):
-    """With NATS_OVERSIZE=deadletter, that mistake would dead-letter an event that fits."""
+    """Behind a NATS leaf node, a network fault can look as if an event were too large for the hub.
+
+    With NATS_OVERSIZE=deadletter, that mistake would dead-letter an event that fits.
+    """
     leaf, link = linked_leaf
     stream = await start_stream(leaf.url, "hub", ack_timeout_s=2)
     await run_sync(link.inject, Cut(after_bytes=100_000))

@@ -109,6 +109,11 @@ async def lanes(stream_harness):
 async def test_each_collection_in_a_shared_batch_keeps_its_own_marker_fence_and_event_links(
     lanes, connect
 ):
+    """For throughput, mnc can combine several collections' events in one shared atomic batch.
+
+    Each collection still gets its own marker, which serves as its next fence and points to its own
+    last event.
+    """
     assert await lanes.publish(2, 3) == {}
     assert await lanes.publish(4) == {}
     shared = max(await lanes.shared(4), key=len)
@@ -129,7 +134,11 @@ async def test_each_collection_in_a_shared_batch_keeps_its_own_marker_fence_and_
 
 @on_fake_server_too
 async def test_a_stale_fence_in_a_shared_batch_stops_only_its_own_collection(lanes, connect):
-    """The fence of every collection in the batch is checked, not only the first."""
+    """For throughput, mnc can combine several collections' events in one shared atomic batch.
+
+    If another instance has taken over one of the collections, only that collection fails, and the
+    events of the others are stored.
+    """
     rival = await connect(lanes.harness.url, lanes.harness.name)
     await rival.ensure()
     fence = lanes.publishers["c7"].reached.stream_seq
@@ -145,6 +154,11 @@ async def test_a_stale_fence_in_a_shared_batch_stops_only_its_own_collection(lan
 async def test_a_collection_at_the_per_subject_limit_does_not_stop_others_in_a_shared_batch(
     in_memory,
 ):
+    """For throughput, mnc can combine several collections' events in one shared atomic batch.
+
+    If one collection reaches the stream's `max_msgs_per_subject`, the events of the others are
+    still stored.
+    """
     lanes = await _Lanes(in_memory).start()
     await in_memory.amend({"max_msgs_per_subject": 2, "discard_new_per_subject": True})
     await in_memory.port.gauge.read(max_age_s=0)
@@ -188,6 +202,11 @@ def connect_patiently(nursery):
 async def test_a_collection_without_publish_permission_does_not_stop_others_in_a_shared_batch(
     start_own_nats, connect_patiently, denied
 ):
+    """For throughput, mnc can combine several collections' events in one shared atomic batch.
+
+    If NATS denies one collection's event or marker subject, the events of the others are still
+    stored.
+    """
     server = start_own_nats(extra_config=_users())
     harness = await connect_patiently(login(server.url, "mnc"), server_url=server.url)
     await harness.port.ensure()
@@ -203,6 +222,11 @@ async def test_a_collection_without_publish_permission_does_not_stop_others_in_a
 async def test_shared_batches_stay_within_the_servers_batch_limits(
     start_own_nats, connect_patiently
 ):
+    """For throughput, mnc can combine several collections' events in one shared atomic batch.
+
+    All events are stored although the server allows only 30 messages per batch, and one batch at a
+    time.
+    """
     limits = "jetstream {limits {batch {max_msgs: 30, max_inflight_per_stream: 1}}}"
     server = start_own_nats(extra_config=limits)
     lanes = await _Lanes(await connect_patiently(server.url, server_url=server.url)).start()
@@ -215,6 +239,7 @@ async def test_shared_batches_stay_within_the_servers_batch_limits(
 async def test_a_batch_size_limit_that_one_collection_discovers_applies_to_all_collections(
     start_own_nats, connect_patiently
 ):
+    """When NATS rejects a batch for having too many messages, mnc shrinks all later batches."""
     server = start_own_nats(extra_config="jetstream {limits {batch {max_msgs: 30}}}")
     harness = await connect_patiently(server.url, server_url=server.url)
     await harness.port.ensure()
@@ -235,7 +260,11 @@ def link(nats_server):
 async def test_batches_grow_beyond_the_atomic_batch_limit_on_a_high_latency_connection(
     jetstream, link, connect_patiently
 ):
-    """Such a batch isn't atomic. If it fails midway, the rest is stored later, exactly once."""
+    """On a slow connection, mnc sends more events per round trip than an atomic batch can hold.
+
+    The events go out as ordinary messages. If the stream fills up midway, the rest is stored later,
+    exactly once.
+    """
     harness = await connect_patiently(
         nats_url(link.port), server_url=jetstream.url, name=jetstream.name
     )

@@ -106,6 +106,7 @@ store = either(FakePayloadStore, "real_store", server="nats")
 
 
 async def test_storing_a_payload_returns_a_reference_with_its_name_size_and_digest(store):
+    """The payload of an event that is too large for a NATS message is put in an object store."""
     reference = await store.put("82AB", _PAYLOAD)
     assert reference.object.startswith("82AB")
     assert reference.bytes == len(_PAYLOAD)
@@ -142,7 +143,11 @@ def _before_request(monkeypatch, session, number, meanwhile):
 async def test_a_former_owner_does_not_overwrite_its_successors_payload(
     payloads, monkeypatch, frozen_before
 ):
-    """The former owner freezes while uploading another version of the event, and then resumes."""
+    """The payload of an event that is too large for a NATS message is put in an object store.
+
+    An owner freezes during such an upload, and the new owner uploads its own version of the same
+    event. That version must stay intact when the former owner wakes up.
+    """
     await payloads.store.put("82AB", b"of an earlier attempt")
     stored = []
 
@@ -157,7 +162,11 @@ async def test_a_former_owner_does_not_overwrite_its_successors_payload(
 async def test_a_stalled_cleanup_does_not_remove_a_payload_that_was_stored_again(
     payloads, monkeypatch
 ):
-    """The cleanup finds an orphaned payload, which is uploaded again just before the purge."""
+    """A cleanup decides to remove an unused payload, which is uploaded again just before the purge.
+
+    Payloads too large for a NATS message are kept in an object store, from which a periodic cleanup
+    removes the unused ones.
+    """
     await payloads.store.put("82AB", b"orphan")
     send, stored = StreamApi.query, []
 
@@ -175,7 +184,10 @@ async def test_a_stalled_cleanup_does_not_remove_a_payload_that_was_stored_again
 async def test_a_payload_stays_intact_if_the_acknowledgement_of_its_upload_is_lost(
     payloads, monkeypatch
 ):
-    """The retry finds the stored object and returns a reference to it."""
+    """The payload of an event that is too large for a NATS message is put in an object store.
+
+    If an upload succeeds but isn't acknowledged, the retry finds the object and reuses it.
+    """
     store = StreamApi.store
 
     async def unanswered(api, subject, *args):
@@ -194,7 +206,10 @@ async def test_a_payload_stays_intact_if_the_acknowledgement_of_its_upload_is_lo
 
 
 async def test_a_delayed_upload_does_not_overwrite_the_payload_of_its_retry(payloads, monkeypatch):
-    """An object's metadata message may time out and still arrive later through another server."""
+    """The payload of an event that is too large for a NATS message is put in an object store.
+
+    An upload's last message may time out, and still arrive after the retry through another server.
+    """
     await payloads.store.put("82AA", b"creates the bucket")
     stored = []
 
@@ -208,7 +223,7 @@ async def test_a_delayed_upload_does_not_overwrite_the_payload_of_its_retry(payl
 
 
 async def test_storing_the_same_payload_twice_is_idempotent(payloads):
-    """A retry changes nothing, unless it has another version of the document."""
+    """Uploading a large event to the object store again has an effect only if it has changed."""
     await payloads.store.put("82AB", _PAYLOAD)
     before = await payloads.ask("STREAM.INFO")
     await payloads.store.put("82AB", _PAYLOAD)
@@ -219,7 +234,11 @@ async def test_storing_the_same_payload_twice_is_idempotent(payloads):
 
 
 async def test_a_retry_uploads_a_payload_again_if_the_stored_object_is_old(payloads, monkeypatch):
-    """The cleanup could remove an old object before the event that refers to it is published."""
+    """A retry normally reuses the payload that it finds in the object store, but only a recent one.
+
+    A periodic cleanup removes old, unused objects, and could remove this one before the event that
+    refers to it is published.
+    """
     monkeypatch.setattr("mnc.nats.buckets.large_payloads.REUSED_FOR_S", 0)
     await payloads.store.put("82AB", _PAYLOAD)
     before = await payloads.ask("STREAM.INFO")
@@ -291,7 +310,11 @@ async def _put_in_part(payloads, name):
 
 
 async def test_cleanup_removes_the_chunks_of_incomplete_uploads(payloads):
-    """The chunks are removed once they are old enough. Chunks of complete objects are kept."""
+    """The chunks are removed once they are old enough. Chunks of complete objects are kept.
+
+    Payloads too large for a NATS message are kept in an object store, from which a periodic cleanup
+    removes the unused ones.
+    """
     referring = await _publish_reference(payloads)
     await _put_in_part(payloads, "82AB")
     await _put_in_part(payloads, referring.message_id)
@@ -303,7 +326,11 @@ async def test_cleanup_removes_the_chunks_of_incomplete_uploads(payloads):
 
 
 async def test_cleanup_keeps_a_payload_that_is_slightly_older_than_its_message(payloads):
-    """A payload is stored before its message, so the cleanup needs a safety margin."""
+    """A payload is uploaded before the message that refers to it, so a new one may look unused.
+
+    Payloads too large for a NATS message are kept in an object store, from which a periodic cleanup
+    removes the unused ones.
+    """
     await _publish_reference(payloads)
     await _put_in_part(payloads, "82AB")
     assert await payloads.store.sweep() == 0
@@ -311,7 +338,11 @@ async def test_cleanup_keeps_a_payload_that_is_slightly_older_than_its_message(p
 
 
 async def test_cleanup_keeps_payloads_whose_messages_are_still_in_the_stream(payloads):
-    """The cleanup removes only objects that are well older than the stream's oldest message."""
+    """The cleanup removes only objects that are well older than the stream's oldest message.
+
+    Payloads too large for a NATS message are kept in an object store, from which a periodic cleanup
+    removes the unused ones.
+    """
     await payloads.store.put("82AB", b"of a message that is gone")
     await trio.sleep(_PAUSE_S)
     await _publish_reference(payloads)
@@ -326,7 +357,11 @@ async def test_cleanup_keeps_payloads_whose_messages_are_still_in_the_stream(pay
 
 
 async def test_cleanup_keeps_the_payloads_of_messages_with_transformed_subjects(payloads):
-    """Any message other than a position marker may refer to a payload, whatever its subject."""
+    """Any message other than a position marker may refer to a payload, whatever its subject.
+
+    Payloads too large for a NATS message are kept in an object store, from which a periodic cleanup
+    removes the unused ones.
+    """
     name = payloads.harness.name
     await payloads.harness.amend({"subject_transform": {"src": f"{name}.>", "dest": "moved.>"}})
     fence = await payloads.harness.port.publish(mark_of(reached_at(1, 0)))
@@ -338,7 +373,11 @@ async def test_cleanup_keeps_the_payloads_of_messages_with_transformed_subjects(
 
 
 async def test_cleanup_keeps_payloads_that_key_value_entries_refer_to(payloads):
-    """Such a payload outlives its event, until the key changes or the bucket is deleted."""
+    """A payload outlives its event while a key-value bucket still has a copy of that event.
+
+    Payloads too large for a NATS message are kept in an object store, from which a periodic cleanup
+    removes the unused ones. This payload is removed once the key changes or the bucket is deleted.
+    """
     name = payloads.harness.name
     values = StreamApi(payloads.session, stream=f"KV_{name}", timeout_s=5)
     for number, key in ((1, "a"), (2, "b"), (3, "missing")):
@@ -377,7 +416,11 @@ async def entries(payloads, monkeypatch):
 async def test_successive_cleanups_check_the_payloads_of_key_value_entries_a_few_at_a_time(
     payloads, entries, monkeypatch
 ):
-    """An idle cleanup doesn't read or list all objects, yet every orphan is eventually found."""
+    """Each cleanup checks only a few payloads, yet every unused one is eventually removed.
+
+    Values too large for a key-value bucket are kept in an object store. A periodic cleanup needs
+    one request per payload to check whether its key still refers to it.
+    """
     values, keys = entries
     await payloads.store.sweep(0)
     with monkeypatch.context() as patch:
@@ -392,7 +435,11 @@ async def test_successive_cleanups_check_the_payloads_of_key_value_entries_a_few
 
 
 async def test_cleanup_checks_more_payloads_when_more_have_been_written(payloads, entries):
-    """At a fixed rate, the orphans of a busy key-value bucket would fill the payload bucket."""
+    """At a fixed rate of checks, frequent updates would fill the object store with unused payloads.
+
+    Values too large for a key-value bucket are kept in an object store. A periodic cleanup needs
+    one request per payload to check whether its key still refers to it.
+    """
     values, keys = entries
     await payloads.store.sweep(0)
     for number, key in enumerate(keys[::2]):
@@ -404,7 +451,11 @@ async def test_cleanup_checks_more_payloads_when_more_have_been_written(payloads
 
 
 async def test_cleanup_later_removes_chunks_that_it_first_skipped_as_too_recent(payloads):
-    """The cleanup must remember the chunks, because it doesn't list the bucket again."""
+    """The chunks of an incomplete upload to the object store are removed only once they are old.
+
+    The periodic cleanup must remember the chunks that it skips, because it doesn't list the object
+    store again.
+    """
     await _publish_reference(payloads)
     await _put_in_part(payloads, "82AB")
     assert await payloads.store.sweep() == 0
@@ -429,7 +480,11 @@ async def _listed(payloads):
 
 
 async def test_the_payload_of_a_key_value_entry_is_listed_and_fetched_by_its_message_id(payloads):
-    """Earlier versions of mnc would remove an object with any other name as an orphan."""
+    """A value too large for a key-value bucket is stored as an object named after its message id.
+
+    Earlier versions of mnc compare that name with the entry's message id, and would remove an
+    object with any other name as unused.
+    """
     first = await payloads.store.put("82AB", b"first", key="$KV.users.a")
     assert await _listed(payloads) == {"82AB": b"first"}
     assert await payloads.other_store().put("82AB", b"first", key="$KV.users.a") == first
@@ -442,6 +497,11 @@ async def test_the_payload_of_a_key_value_entry_is_listed_and_fetched_by_its_mes
 async def test_a_former_owner_does_not_overwrite_the_payload_of_a_key_value_entry(
     payloads, monkeypatch, frozen_before
 ):
+    """A value that is too large for a key-value bucket is uploaded to an object store.
+
+    An owner freezes during that upload, and the new owner uploads its own version of the same
+    event. When the former owner wakes up, its upload must fail.
+    """
     await payloads.store.put("82AA", b"creates the bucket")
     stored = []
 
@@ -458,7 +518,11 @@ async def test_a_former_owner_does_not_overwrite_the_payload_of_a_key_value_entr
 async def test_cleanup_makes_an_old_releases_payload_readable_under_its_listed_name(
     payloads, entries
 ):
-    """Release 5e662fa2 listed an object by message id, but stored it under a per-writer name."""
+    """Version 5e662fa2 stored large payloads under names other than those in the object listing.
+
+    Clients therefore couldn't fetch them by the listed name. The periodic cleanup of the object
+    store repairs this by adding an alias.
+    """
     values, keys = entries
     reference = await payloads.store.put("820", b"of 5e662fa2", key=keys[0])
     await payloads.ask("STREAM.PURGE", {"filter": payloads.bucket.meta_subject("820")})

@@ -145,7 +145,11 @@ async def test_earlier_events_are_delivered_before_a_pipeline_fails_on_a_documen
 async def test_an_oversized_event_is_read_even_if_the_previous_event_no_longer_passes_the_filter(
     piped,
 ):
-    """Reading must resume after the previous event, whose looked-up document has changed."""
+    """To read an event over 16 MiB, mnc reopens the change stream after the previous event.
+
+    Here the previous event is an update whose document has changed since, so MONGO_PIPELINE now
+    filters it out. Resuming must work although MongoDB no longer returns that event.
+    """
     mongo = piped(_PAID)
     start = await mongo.source.current_token()
 
@@ -290,7 +294,11 @@ async def _updates_without_documents(piped, stages, lookup):
 async def test_a_filter_can_match_computed_fields_even_if_the_event_has_no_full_document(
     piped, name, lookup, document
 ):
-    """Pipelines may not add top-level fields, so they keep temporary values in `fullDocument`."""
+    """MONGO_PIPELINE can compute a temporary field inside `fullDocument`, and then filter on it.
+
+    Pipelines may not add top-level fields, so this must also work if `fullDocument` is absent or
+    null. The delivered event's `fullDocument` stays absent or null.
+    """
     update, drop = await _updates_without_documents(piped, _COMPUTED_FILTERS[name], lookup)
     assert update["updateDescription"]["updatedFields"] == {"visits": 2, "city": "Oslo"}
     assert update.get("fullDocument", "absent") == document

@@ -52,6 +52,7 @@ _VALUES = [
 async def test_a_query_selects_the_same_documents_from_events_as_from_the_collection(
     mongo_with, query
 ):
+    """MONGO_QUERY passes the insert events of exactly the documents that `find` returns for it."""
     mongo = mongo_with(query=json.dumps(query))
     start, users = await mongo.source.current_token(), mongo.database["users"]
     users.insert_many([{"_id": -1}, *({"_id": n, "a": it} for n, it in enumerate(_VALUES))])
@@ -66,9 +67,10 @@ async def test_a_query_selects_the_same_documents_from_events_as_from_the_collec
 async def test_a_document_that_stops_matching_the_query_produces_a_removal_event(
     mongo_with, before_change
 ):
-    """No event reveals the content of a document version that doesn't match.
+    """When a document stops matching MONGO_QUERY, consumers receive a delete event for it.
 
-    With pre-images, even the ids of documents that never matched stay hidden.
+    No event reveals the content of a document version that doesn't match. With pre-images, even the
+    ids of documents that never matched stay hidden.
     """
     mongo = mongo_with(query=_PAID, before_change=before_change)
 
@@ -124,6 +126,7 @@ async def test_a_query_uses_each_collections_collation_even_after_the_collection
 async def test_events_keep_their_order_when_the_query_is_applied_to_a_large_reply_in_parts(
     mongo_with,
 ):
+    """`mnc` evaluates MONGO_QUERY by sending events back to MongoDB, here in several requests."""
     documents = [
         {"_id": it, "status": "paid" if it % 3 else "open", "text": "x" * 2**21} for it in range(6)
     ]
@@ -157,7 +160,11 @@ async def test_the_query_is_applied_to_a_deeply_nested_document(mongo_with):
 async def test_a_document_that_stops_matching_is_detected_even_if_a_pipeline_hides_the_change(
     mongo_with,
 ):
-    """The update unsets the queried field, and the pipeline strips `removedFields`."""
+    """An update unsets the field that MONGO_QUERY filters on, so consumers must get a delete event.
+
+    This works even if MONGO_PIPELINE strips `removedFields`, which shows that change, from the
+    update.
+    """
     mongo = mongo_with(query=_PAID, pipeline='[{"$unset": "updateDescription.removedFields"}]')
 
     def write(users):

@@ -39,7 +39,11 @@ def _record(number):
 async def test_a_leader_that_missed_a_cleanup_of_dropped_collections_cannot_advance_discovery(
     mongo_store,
 ):
-    """The stale leader would treat a recreated collection as known, and skip its first events."""
+    """Discovery's position is saved only if the leader knows of the latest cleanup.
+
+    A cleanup makes mnc forget collections that were dropped. A former leader that missed it would
+    treat a recreated collection as already watched, and skip its first events.
+    """
     store, record = mongo_store.store(), _record(5)
     assert await store.discovery.save_position(_DISCOVERY, token(4), last=None)
     assert not await store.discovery.save_release(_DISCOVERY, _record(3), last=None)
@@ -52,9 +56,9 @@ async def test_a_leader_that_missed_a_cleanup_of_dropped_collections_cannot_adva
 
 
 async def test_the_release_record_is_cached_until_it_changes(mongo_store):
-    """The record lists the collections that remain after dropped ones were cleaned up.
+    """The release record in MongoDB lists the collections left after dropped ones were cleaned up.
 
-    There may be 20,000 collections, and each of them needs the record when it starts.
+    The record is cached because each of up to 20,000 collections needs it when it starts.
     """
     store, other, record = mongo_store.store(), mongo_store.store(), _record(5)
     await other.discovery.save_position(_DISCOVERY, token(4), last=None)
@@ -70,9 +74,9 @@ async def test_the_release_record_is_cached_until_it_changes(mongo_store):
 async def test_a_cached_release_record_is_discarded_when_its_document_changes_or_is_deleted(
     mongo_store, mongo_client, database, end
 ):
-    """The record lists the collections that remain after dropped ones were cleaned up.
+    """The release record in MongoDB lists the collections left after dropped ones were cleaned up.
 
-    An outdated list would stop collections that have been discovered since.
+    An outdated copy of that list would stop collections that have been discovered since.
     """
     store, tokens = mongo_store.store(), mongo_client[database][TOKENS_COLLECTION]
 
@@ -93,6 +97,7 @@ async def test_a_cached_release_record_is_discarded_when_its_document_changes_or
 
 
 async def test_a_delayed_cleanup_keeps_the_checkpoint_of_a_recreated_collection(mongo_store):
+    """`mnc` deletes a dropped collection's checkpoint, unless the collection exists again."""
     store, record = mongo_store.store(), _record(5)
     await store.discovery.check_removal()
     await store.create_found(NAMESPACE, checkpoint(1, stream_seq=0), after=None)
@@ -110,7 +115,10 @@ async def test_a_delayed_cleanup_keeps_the_checkpoint_of_a_recreated_collection(
 async def test_a_delayed_cleanup_keeps_the_checkpoint_of_a_collection_that_is_watched_again(
     mongo_store,
 ):
-    """Without the checkpoint, the next start would skip all changes made before that start."""
+    """A dropped collection's checkpoint is about to be deleted, but the collection is back in use.
+
+    Without the checkpoint, the collection's next start would begin at the present and skip changes.
+    """
     store, outdated = mongo_store.store(), _record(5)
     await store.discovery.save_position(_DISCOVERY, token(4), last=None)
     assert await store.discovery.save_release(_DISCOVERY, outdated, last=None)
@@ -124,7 +132,10 @@ async def test_a_delayed_cleanup_keeps_the_checkpoint_of_a_collection_that_is_wa
 async def test_the_cleanup_of_a_dropped_collection_keeps_a_checkpoint_with_a_pause_request(
     mongo_store, mongo_connection
 ):
-    """The pause has been accepted, and has to hold if the collection is created again."""
+    """A dropped collection's checkpoint is normally deleted, but not if it holds an `mnc pause`.
+
+    The pause must still apply if the collection is created again.
+    """
     store, record = mongo_store.store(), _record(5)
     await store.create(NAMESPACE, checkpoint(1, stream_seq=0))
     await store.discovery.save_position(_DISCOVERY, token(4), last=None)
@@ -146,7 +157,11 @@ def _markers(session, stream):
 async def test_a_dropped_collections_marker_expires_only_if_its_position_precedes_the_cleanup(
     jetstream, nats_session
 ):
-    """The marker is replaced by an expiring copy, which also fences out the previous owner."""
+    """The cleanup of a dropped collection replaces its marker with a copy that has a TTL.
+
+    The copy also fences out the previous owner. A marker at or after the resume token at which the
+    cleanup was decided is left alone, because the collection may be in use again.
+    """
     await jetstream.port.ensure()
     markers = _markers(nats_session, jetstream.name)
     fence = await jetstream.port.publish(batch_of(jetstream, 1, 2))
@@ -163,7 +178,11 @@ async def test_a_dropped_collections_marker_expires_only_if_its_position_precede
 async def test_a_marker_that_advances_during_the_cleanup_of_its_collection_does_not_expire(
     jetstream, nats_session
 ):
-    """`expire` returns False, so that the caller keeps the collection's checkpoint too."""
+    """Just before mnc gives a dropped collection's marker a TTL, a new batch replaces the marker.
+
+    The collection is in use again, so the new marker stays. `expire` returns False, so that the
+    caller keeps the checkpoint too.
+    """
     await jetstream.port.ensure()
     fence = await jetstream.port.publish(batch_of(jetstream, 1))
 
@@ -182,7 +201,12 @@ async def test_a_marker_that_advances_during_the_cleanup_of_its_collection_does_
 async def test_expiring_a_dropped_collections_marker_does_not_hide_an_event_beyond_its_position(
     jetstream, nats_session
 ):
-    """If the checkpoints are lost, mnc resumes from the stream, and would duplicate the event."""
+    """The cleanup of a dropped collection replaces its marker with a copy that has a TTL.
+
+    Here a partly stored batch has left an event that is newer than the marker's position. That
+    event must still be found, or mnc would publish it twice if it had to resume without
+    checkpoints.
+    """
     await jetstream.port.ensure()
     fence = await jetstream.port.publish(batch_of(jetstream, 1))
     (event,) = batch_of(jetstream, 2).events
@@ -194,7 +218,11 @@ async def test_expiring_a_dropped_collections_marker_does_not_hide_an_event_beyo
 
 @on_fake_server_too
 async def test_a_purged_message_is_not_mistaken_for_data_loss(jetstream, nats_session):
-    """Only data loss delays a dropped collection's cleanup: purged events aren't republished."""
+    """Before forgetting a dropped collection, mnc checks whether NATS has lost its last messages.
+
+    Lost events must be published again first. Events that an operator purged are not republished,
+    so they must not delay the cleanup.
+    """
     await jetstream.port.ensure()
     markers = _markers(nats_session, jetstream.name)
     seq = await jetstream.port.publish(batch_of(jetstream, 1, collection="orders"))
@@ -209,6 +237,11 @@ async def test_a_purged_message_is_not_mistaken_for_data_loss(jetstream, nats_se
 async def test_the_marker_that_records_the_cleanup_of_dropped_collections_never_moves_backwards(
     jetstream, nats_session
 ):
+    """Writing the positions 5, 7 and 6 to this special marker leaves it at 7.
+
+    The marker records up to which position mnc has deleted the checkpoints and markers of dropped
+    collections, so that their events aren't published again.
+    """
     await jetstream.port.ensure()
     for number in (5, 7, 6):
         marker = Marker(position=Position(token=token(number)), database=ALL_DATABASES)
@@ -225,9 +258,10 @@ async def test_the_marker_that_records_the_cleanup_of_dropped_collections_never_
 async def test_release_markers_are_looked_up_for_the_given_database_and_the_whole_deployment(
     jetstream, nats_session
 ):
-    """A release marker records in the stream that dropped collections were cleaned up.
+    """A lookup for `shop` returns its release marker and the one for all databases, but no others.
 
-    If the cleanup used another checkpoint collection, the marker is its only trace.
+    A release marker is a message in the stream that records up to which position mnc has cleaned up
+    after dropped collections. It is written for one database, or for all if all are watched.
     """
     await jetstream.port.ensure()
     for database in ("shop", "north", ALL_DATABASES):
@@ -241,7 +275,11 @@ async def test_release_markers_are_looked_up_for_the_given_database_and_the_whol
 async def test_markers_of_dropped_collections_do_not_expire_in_a_work_queue(
     jetstream, nats_session
 ):
-    """A stale owner would assume that a consumer had removed the marker, and keep publishing."""
+    """A dropped collection's marker normally gets a TTL, but not with work-queue retention.
+
+    In a work queue, a missing marker looks as if a consumer had removed it, so a former owner would
+    keep publishing instead of being fenced out.
+    """
     config = {"name": jetstream.name, "subjects": [f"{jetstream.name}.>"], "retention": "workqueue"}
     await jetstream.ask("STREAM.CREATE", config)
     await jetstream.port.ensure()

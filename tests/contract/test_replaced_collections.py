@@ -44,9 +44,10 @@ def _updates(name, count=1, *, has_document):
 async def test_replacing_a_collection_with_a_view_affects_only_its_own_document_lookups(
     mongo, db, options, is_bulk
 ):
-    """Unread updates of the replaced collection have no `fullDocument`; other updates do.
+    """A collection is dropped and a view takes its name before its updates have been read.
 
-    The events stay in order across replies, even within a transaction.
+    MongoDB can't look up documents in a view, so these updates have no `fullDocument`. Updates of
+    other collections keep theirs, and all events stay in order, even within a transaction.
     """
     for name in _BOTH:
         db[name].insert_many([{"_id": n} for n in range(5)])
@@ -78,7 +79,11 @@ async def test_replacing_a_collection_with_a_view_affects_only_its_own_document_
 
 
 async def test_the_pipeline_still_applies_after_a_view_has_replaced_a_collection(mongo_with, db):
-    """The pipeline filters other collections by document, and strips fields from all events."""
+    """If a view takes a dropped collection's name, its unread updates need a second change stream.
+
+    MONGO_PIPELINE must still strip fields from all events, and filter the other collections' events
+    by their documents.
+    """
     stages = [{"$match": {"fullDocument._id": {"$ne": 1}}}, {"$unset": "updateDescription"}]
     mongo = mongo_with(pipeline=json.dumps(stages))
     for name in _BOTH:
@@ -93,7 +98,11 @@ async def test_the_pipeline_still_applies_after_a_view_has_replaced_a_collection
 
 
 async def test_no_update_is_lost_if_views_replace_collections_while_a_backlog_is_read(mongo, db):
-    """Once a view is replaced by a collection again, new updates include their documents."""
+    """Two collections with unread updates are dropped, and views take their names.
+
+    MongoDB's `updateLookup` fails on a view, yet all updates arrive in order. Once a name belongs
+    to a collection again, new updates include their documents.
+    """
     for name in _BOTH:
         db[name].insert_many([{"_id": n} for n in range(4)])
     start = await mongo.source.current_token()

@@ -90,7 +90,10 @@ async def test_cli_commands_can_read_a_collections_state_from_a_damaged_checkpoi
 async def test_the_forget_command_replaces_a_damaged_request(
     store, requests, users, mongo_client, damage
 ):
-    """Before `mnc forget`, commands see the damaged request as pending, but it is never run."""
+    """`mnc forget` works even if the checkpoint has a malformed snapshot, rewind or pause request.
+
+    Until then, the malformed request can be read without an error, but is never carried out.
+    """
     documents = mongo_client[users.database][TOKENS_COLLECTION]
     await trio.to_thread.run_sync(documents.update_many, {}, {"$set": damage | {"token": 7}})
     state = await requests.state(users)
@@ -119,7 +122,10 @@ async def test_a_damaged_request_causes_an_error_only_for_its_own_collection(
 
 
 async def test_requests_for_an_unwatched_collection_are_rejected(store, requests, database):
-    """Requests are stored in the checkpoint, which can't be created without a position."""
+    """Commands such as `mnc pause` store their request in the collection's checkpoint.
+
+    A collection that was never watched has no checkpoint, and no position to create one from.
+    """
     others = Namespace(database=database, collection="others")
     assert not await requests.snapshot(others)
     assert not await requests.pause(others)
@@ -130,6 +136,10 @@ async def test_requests_for_an_unwatched_collection_are_rejected(store, requests
 async def test_checkpoints_and_requests_apply_only_to_the_stream_that_a_collection_is_routed_to(
     requests, users, mongo_connection, mongo_store, database
 ):
+    """After a collection is configured for another JetStream stream, it gets a new checkpoint.
+
+    Its checkpoint for the old stream, and a snapshot request stored there, are ignored.
+    """
     orders = Namespace(database=database, collection="orders")
     await mongo_store.store().create(orders, checkpoint(1, stream_seq=0))
     for namespace in (users, orders):
@@ -181,7 +191,10 @@ async def test_a_pause_lasts_until_the_collection_is_resumed(store, requests, us
 
 
 async def test_a_pause_can_be_restored_into_a_checkpoint_that_already_exists(store, users):
-    """After a database drop, another process may recreate the checkpoint without the pause."""
+    """If a paused collection's checkpoint is lost, mnc copies the pause back from the marker.
+
+    That must work even if another process has already recreated the checkpoint without the pause.
+    """
     for _ in range(2):
         await store.create(users, checkpoint(1, stream_seq=0), pause=Adoption())
     found, waiting = await store.load_with_requests(users)
@@ -195,7 +208,11 @@ async def test_a_pause_can_be_restored_into_a_checkpoint_that_already_exists(sto
 async def test_restoring_an_earlier_pause_does_not_override_a_later_resume(
     store, requests, users, was_paused
 ):
-    """An operator may run `mnc resume` after mnc has read the pause, but before it is stored."""
+    """A starting lane may copy an earlier pause, for example from the marker, into its checkpoint.
+
+    If an operator runs `mnc resume` after mnc has read that pause but before it is copied, the
+    collection must stay resumed.
+    """
     if was_paused:
         await requests.pause(users)
     assert await requests.resume(users)
@@ -210,9 +227,10 @@ async def test_restoring_an_earlier_pause_does_not_override_a_later_resume(
 async def test_a_resume_takes_effect_even_if_an_earlier_pause_is_restored_concurrently(
     store, users, mongo_connection, writes_before
 ):
-    """A starting collection stores an earlier pause between the writes of `mnc resume`.
+    """A starting lane may copy an earlier pause, for example from the marker, into its checkpoint.
 
-    If the pause survived, the command would report success and the collection would stay paused.
+    Here that happens between the MongoDB writes of `mnc resume`. If the pause survived, the command
+    would report success and the collection would stay paused.
     """
     writes = count()
 
@@ -233,7 +251,11 @@ async def test_a_resume_takes_effect_even_if_an_earlier_pause_is_restored_concur
 
 
 async def test_resuming_a_running_collection_leaves_no_request(store, requests, users):
-    """A pending request would block the command, and the cleanup of a dropped collection."""
+    """`mnc resume` on a collection that isn't paused stores no pending request in its checkpoint.
+
+    The command would wait for such a request, and the checkpoint couldn't be cleaned up after a
+    drop.
+    """
     assert await requests.resume(users)
     assert (await requests.state(users)).is_running
     assert (await store.inspect(users))[1].is_empty
@@ -243,7 +265,11 @@ async def test_resuming_a_running_collection_leaves_no_request(store, requests, 
 async def test_a_pause_follows_a_collection_to_a_new_stream_until_a_later_resume_or_forget(
     mongo_connection, database, end
 ):
-    """The collection has been in three streams, and another connector's pause never applies."""
+    """A paused collection stays paused when it is configured for another JetStream stream.
+
+    A later `mnc resume` or `mnc forget` ends the pause, even if it was run while the collection
+    used a third stream. A pause by another connector is never inherited.
+    """
     users = Namespace(database=database, collection="users")
 
     async def connect(stream, connector="ours"):
@@ -269,7 +295,10 @@ async def test_a_pause_follows_a_collection_to_a_new_stream_until_a_later_resume
 
 
 async def test_saving_a_checkpoint_keeps_the_record_of_earlier_partial_snapshots(store, users):
-    """The snapshots' queries are needed if the stream is ever restored from a backup."""
+    """A checkpoint lists past partial snapshots, which published only documents matching a query.
+
+    mnc needs those queries to repeat the snapshots if the stream is restored from an older backup.
+    """
     snapshots = (PartialSnapshot(token(2), 1_700_000_000_000, '{"a":{"$gt":1}}'),)
     await store.remember_snapshots(users, snapshots)
     await store.save(users, checkpoint(9, stream_seq=5))
@@ -366,7 +395,11 @@ async def _later():
 async def test_a_former_owner_cannot_confirm_a_later_pause_or_resume_request(
     store, requests, users
 ):
-    """A false confirmation would let `mnc pause` return while the new owner still publishes."""
+    """`mnc pause` and `mnc resume` wait until the collection's owner confirms the request.
+
+    A former owner's late confirmation of an earlier request must not count, or `mnc pause` would
+    return while the new owner still publishes.
+    """
     earlier = []
     for command in (requests.pause, requests.resume):
         await command(users)
@@ -382,7 +415,10 @@ async def test_a_former_owner_cannot_confirm_a_later_pause_or_resume_request(
 async def test_a_former_owner_cannot_complete_or_fail_a_repeated_rewind_request(
     store, requests, users
 ):
-    """Two rewinds to the same time have the same request number, but must not be confused."""
+    """An operator runs `mnc rewind` twice with the same target time, so the requests look alike.
+
+    A former owner's late report of success or failure for the first must not affect the second.
+    """
     to = datetime.now(UTC)
     await trio.sleep(0.002)
     assert await requests.rewind(users, to=to)
@@ -400,7 +436,11 @@ async def test_a_former_owner_cannot_complete_or_fail_a_repeated_rewind_request(
 
 
 async def test_a_former_owner_cannot_erase_the_record_of_later_partial_snapshots(store, users):
-    """Without the record, a restored stream could silently lack those snapshots' documents."""
+    """A checkpoint lists past partial snapshots, which published only documents matching a query.
+
+    A write based on an outdated copy of that list is rejected. If an entry were lost, mnc couldn't
+    repeat its snapshot after the stream is restored from a backup.
+    """
     first, second = (PartialSnapshot(token(n), n, f'{{"a":{n}}}') for n in (2, 3))
     read = await store.load(users)
     await store.remember_snapshots(users, [first], instead_of=read)
@@ -413,9 +453,10 @@ async def test_a_former_owner_cannot_erase_the_record_of_later_partial_snapshots
 async def test_a_replaced_single_instance_cannot_overwrite_the_checkpoint_of_a_running_snapshot(
     mongo_store, users
 ):
-    """Outside a cluster, no epoch distinguishes the old process from the current owner.
+    """A late save by an old `mnc serve` process doesn't erase its successor's running snapshot.
 
-    The current owner can still complete the snapshot, even with a lower stream sequence number.
+    Without a cluster, no assignment number shows which process is newer. The successor itself can
+    still save the snapshot's completion, even with a lower stream sequence number.
     """
     former, owner = mongo_store.store(), mongo_store.store()
     await former.save(users, checkpoint(2, stream_seq=3, epoch=0))

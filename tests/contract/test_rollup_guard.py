@@ -86,13 +86,22 @@ def rested(monkeypatch):
 async def test_marker_rollups_are_throttled_only_for_a_consumer_that_must_acknowledge_markers(
     stream, consumer, is_exposed
 ):
-    """A rollup, which removes old markers, empties the redelivery queue of such a consumer."""
+    """`mnc` removes old markers less often if a consumer receives and acknowledges markers too.
+
+    A rollup is a message whose `Nats-Rollup` header removes the earlier markers on its subject. It
+    also empties the redelivery queue of such a consumer.
+    """
     await stream.add_consumer(*consumer)
     assert await stream.rolls_up() != is_exposed
 
 
 async def test_marker_rollups_are_throttled_if_consumers_cannot_be_listed(stream, monkeypatch):
-    """A rollup might disturb an unknown consumer, so it waits: here, until 300 MB are added."""
+    """Without the permission to list consumers, mnc removes old markers only occasionally.
+
+    A rollup is a message whose `Nats-Rollup` header removes the earlier markers on its subject. It
+    can disturb consumers that mnc can't see, so it waits: here, until another 300 MB have been
+    published.
+    """
 
     async def deny(*_):
         raise NatsRefusedError("denied")
@@ -109,7 +118,12 @@ async def test_marker_rollups_are_throttled_if_consumers_cannot_be_listed(stream
 async def test_a_marker_rollup_waits_while_it_would_implicitly_acknowledge_a_consumers_events(
     stream, ack_policy, needed
 ):
-    """NATS treats a removed pending marker as acknowledged, which can include earlier events."""
+    """Old markers aren't removed while that would acknowledge events on a consumer's behalf.
+
+    A rollup is a message whose `Nats-Rollup` header removes the earlier markers on its subject.
+    NATS treats a delivered marker that is removed as acknowledged. With the ack policy `all`, for
+    example, that also acknowledges the unprocessed events before it.
+    """
     await stream.add_consumer(ack_policy)
     messages = await stream.fetch()
     await stream.acknowledge(messages[: needed - 1])
@@ -122,6 +136,12 @@ async def test_a_marker_rollup_waits_while_it_would_implicitly_acknowledge_a_con
 async def test_an_abandoned_consumer_blocks_marker_rollups_only_until_its_pending_events_are_gone(
     stream, monkeypatch
 ):
+    """An inactive consumer stops blocking the removal of old markers once its events are purged.
+
+    A rollup is a message whose `Nats-Rollup` header removes the earlier markers on its subject. It
+    is postponed while NATS would, as a side effect, acknowledge events that a consumer has received
+    but not yet processed.
+    """
     monkeypatch.setattr(durable_consumers, "_ACTIVE_S", 0)
     await stream.add_consumer("all")
     await stream.fetch(4)
@@ -137,7 +157,12 @@ async def test_an_abandoned_consumer_blocks_marker_rollups_only_until_its_pendin
 async def test_a_marker_rollup_is_skipped_if_it_would_make_a_multi_filter_consumer_miss_events(
     stream, monkeypatch, version, is_safe
 ):
-    """On a rollup, some nats-server versions move such a consumer past its unread events."""
+    """On affected nats-server versions, old markers are kept for a consumer with several filters.
+
+    A rollup is a message whose `Nats-Rollup` header removes the earlier markers on its subject. If
+    one of the consumer's filters is the marker's subject, those versions move the consumer past its
+    unread events.
+    """
     monkeypatch.setattr(exposed_consumers, "versions_in", lambda _: [version])
     await stream.add_consumer("none", "cs.users.>", "cs_position.users")
     assert await stream.rolls_up() == is_safe
@@ -147,7 +172,11 @@ async def test_a_marker_rollup_is_skipped_if_it_would_make_a_multi_filter_consum
 async def test_the_cleanup_of_a_dropped_collection_does_not_roll_up_unacknowledged_markers(
     stream, is_pending, rollup
 ):
-    """With the ack policy `all`, removing a pending marker would acknowledge earlier events."""
+    """A dropped collection's old markers are removed only if the consumer has acknowledged them.
+
+    NATS treats a delivered marker that is removed as acknowledged. With the ack policy `all`, for
+    example, that also acknowledges the unprocessed events before it.
+    """
     await stream.add_consumer("all")
     messages = await stream.fetch()
     await stream.acknowledge([] if is_pending else messages[-1:])
@@ -159,7 +188,11 @@ async def test_the_cleanup_of_a_dropped_collection_does_not_roll_up_unacknowledg
 
 @pytest.mark.parametrize("discard", ["new", "old"])
 async def test_a_postponed_marker_rollup_runs_early_if_the_stream_is_nearly_full(stream, discard):
-    """With `discard: new`, a full stream would reject the message that performs the rollup."""
+    """`mnc` delays removing old markers to protect consumers, but not until the stream is full.
+
+    A rollup is a message whose `Nats-Rollup` header removes the earlier markers on its subject.
+    With `discard: new`, a full stream would reject that message too.
+    """
     await stream.harness.amend({"max_msgs": 2 * _BATCHES + 20, "discard": discard})
     await stream.add_consumer("explicit")
     await stream.acknowledge(await stream.fetch())
@@ -174,7 +207,11 @@ async def test_a_postponed_marker_rollup_runs_early_if_the_stream_is_nearly_full
 async def test_a_marker_rollup_waits_for_a_consumer_that_is_about_to_acknowledge(
     stream, monkeypatch
 ):
-    """A busy collection's last marker is almost always unacknowledged at the first check."""
+    """If an unacknowledged marker blocks the removal of old markers (a rollup), mnc checks again.
+
+    A busy collection's last marker is almost always unacknowledged at the first check, so giving up
+    at once would let the markers pile up.
+    """
     await stream.add_consumer("all")
     look, messages = rollup_guard.RollupGuard.look, await stream.fetch()
 

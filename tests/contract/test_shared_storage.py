@@ -89,7 +89,11 @@ async def _connected(server):
 async def test_the_payload_bucket_uses_unreserved_storage_before_shrinking_the_streams_limit(
     start_own_nats, config, version
 ):
-    """The bucket stays within the configured limit, and both limits together fit the storage."""
+    """The bucket first grows into free storage, and only then takes over part of the stream's.
+
+    The payload bucket is the object store for large events. If NATS can't reserve the full size
+    limit for both the stream and the bucket, mnc divides the storage between them.
+    """
     async with _connected(start_own_nats(extra_config=config, version=version)) as world:
         await world.start(14)
         await world.put(4)
@@ -105,7 +109,12 @@ async def test_the_payload_bucket_uses_unreserved_storage_before_shrinking_the_s
 async def test_the_stream_and_its_payload_bucket_can_share_a_limit_as_large_as_the_volume(
     start_own_nats, limit_mib
 ):
-    """Sharing still works after the setting is removed, or the stream is recreated."""
+    """Large events can be stored even if NATS_STREAM_MAX_BYTES equals the server's whole storage.
+
+    The payload bucket is the object store for large events. If NATS can't reserve the full size
+    limit for both the stream and the bucket, mnc divides the storage between them. This still works
+    after the setting is removed, or the stream is recreated.
+    """
     async with _connected(start_own_nats(extra_config=_VOLUME)) as world:
         await world.start(20)
         await world.start(limit_mib)
@@ -117,7 +126,12 @@ async def test_the_stream_and_its_payload_bucket_can_share_a_limit_as_large_as_t
 
 
 async def test_the_payload_bucket_does_not_take_storage_that_events_already_occupy(start_own_nats):
-    """A stream limit below the usage would delete events on old servers, and stall new ones."""
+    """The stream's size limit is never lowered below its current size to make room for the bucket.
+
+    The payload bucket is the object store for large events. If NATS can't reserve the full size
+    limit for both the stream and the bucket, mnc divides the storage between them. Too low a limit
+    would delete events on old NATS versions, and stall publishing on new ones.
+    """
     async with _connected(start_own_nats(extra_config=_VOLUME)) as world:
         await world.start(20)
         for number in range(28):
@@ -132,7 +146,11 @@ async def test_the_payload_bucket_does_not_take_storage_that_events_already_occu
 async def test_the_size_limit_can_be_changed_after_the_payload_bucket_was_created(
     start_own_nats, before_mib, after_mib
 ):
-    """The existing bucket gives up the reserved storage that it doesn't use."""
+    """When NATS_STREAM_MAX_BYTES changes, the bucket gives up reserved storage that it doesn't use.
+
+    The payload bucket is the object store for large events. If NATS can't reserve the full size
+    limit for both the stream and the bucket, mnc divides the storage between them.
+    """
     async with _connected(start_own_nats(extra_config=_VOLUME)) as world:
         await world.start(before_mib)
         await world.put(2)
@@ -145,7 +163,10 @@ async def test_the_size_limit_can_be_changed_after_the_payload_bucket_was_create
 async def test_a_size_limit_larger_than_the_storage_causes_a_warning_and_is_not_applied(
     start_own_nats,
 ):
-    """The stream keeps its previous limit, and the bucket still accepts payloads."""
+    """If NATS can't reserve a new NATS_STREAM_MAX_BYTES, the stream keeps its previous limit.
+
+    The object store for large events also keeps accepting payloads.
+    """
     async with _connected(start_own_nats(extra_config=_VOLUME)) as world:
         await world.start(10)
         await world.put(1)
@@ -156,7 +177,11 @@ async def test_a_size_limit_larger_than_the_storage_causes_a_warning_and_is_not_
 
 
 async def test_a_stream_created_by_an_operator_is_not_shrunk_for_the_payload_bucket(start_own_nats):
-    """The bucket gets the remaining storage, even if that is less than its usual headroom."""
+    """The payload bucket, the object store for large events, gets only the storage that is left.
+
+    mnc may lower the size limit of its own stream to make room, but not a limit that an operator
+    set.
+    """
     async with _connected(start_own_nats(extra_config=_ACCOUNT)) as world:
         declared = {"name": "cs", "subjects": ["cs.>"], "max_bytes": 18 * _MIB}
         await world.stream.ask("STREAM.CREATE", declared)
@@ -179,7 +204,12 @@ async def _start_cluster(start_own_nats):
 async def test_a_replicated_stream_shares_its_storage_with_the_payload_bucket(
     start_own_nats, replicas
 ):
-    """Three servers fit both full limits with one replica each, but not with three replicas."""
+    """With three replicas on three servers, every server must hold both the stream and the bucket.
+
+    The payload bucket is the object store for large events. If NATS can't reserve the full size
+    limit for both the stream and the bucket, mnc divides the storage between them. This also works
+    if the stream starts with one replica and is scaled up later.
+    """
     async with _connected(await _start_cluster(start_own_nats)) as world:
         await world.start(20, replicas=replicas)
         await world.put(3)
@@ -192,7 +222,11 @@ async def test_a_replicated_stream_shares_its_storage_with_the_payload_bucket(
 async def test_the_payload_bucket_can_grow_while_replicas_are_being_added(
     start_own_nats, monkeypatch
 ):
-    """A replica that is created with a rejected limit would block all updates on its server."""
+    """The object store for large events gets a higher size limit while it scales to three replicas.
+
+    mnc tries several limits until NATS accepts one. A replica that was created with a limit too
+    large for its server would block all further updates on that server.
+    """
     cluster = await _start_cluster(start_own_nats)
     update = StreamApi.update
 

@@ -57,7 +57,10 @@ async def world(start_own_nats, nursery):
 
 
 async def test_the_max_bytes_setting_satisfies_an_account_that_requires_size_limits(world):
-    """Setup fails without NATS_STREAM_MAX_BYTES, which limits the stream and payload bucket."""
+    """Some NATS accounts reject streams without `max_bytes`, so setup needs NATS_STREAM_MAX_BYTES.
+
+    The setting applies to both the stream and the object store for large events.
+    """
     with pytest.raises(NatsRefusedError, match="set NATS_STREAM_MAX_BYTES"):
         await world.stream().ensure()
     await world.stream(max_bytes=_SIZE).ensure()
@@ -67,7 +70,10 @@ async def test_the_max_bytes_setting_satisfies_an_account_that_requires_size_lim
 
 
 async def test_the_payload_bucket_inherits_the_size_limit_of_an_existing_stream(world):
-    """The account requires a size limit, and NATS_STREAM_MAX_BYTES isn't set."""
+    """Without NATS_STREAM_MAX_BYTES, the object store for large events copies the stream's limit.
+
+    The NATS account in this test would reject an object store without a size limit.
+    """
     config = {"name": "cs", "subjects": ["cs.>"], "max_bytes": _SIZE}
     assert "error" not in await world.ask("STREAM.CREATE.cs", config)
     await world.payloads().put("object", b"payload")

@@ -51,7 +51,11 @@ async def test_without_atomic_batches_an_interrupted_snapshot_resumes_from_its_l
 async def test_without_atomic_batches_a_snapshot_completes_on_restart_if_its_checkpoint_failed(
     unbatched,
 ):
-    """The completion couldn't be saved, so the next run resumes and finds no documents left."""
+    """A snapshot publishes all documents, but saving its completion in the checkpoint fails.
+
+    The stream has no markers that could record the completion either. So the next run resumes the
+    snapshot after its last event, finds no documents left, and completes it.
+    """
     world = await _world(unbatched)
     reached = await world.acquire(snapshot_first=True)
     world.checkpoints.write_faults = lambda: _AWAY

@@ -196,7 +196,10 @@ def test_raft_storage_rejects_all_operations_after_a_failed_write(disk):
 
 
 def test_changing_the_default_database_resets_the_raft_state_and_the_node_id(tmp_path):
-    """A Raft directory that hasn't recorded a database yet adopts one without a reset."""
+    """The Raft log names collections relative to the default MongoDB database, so it is discarded.
+
+    A Raft directory that hasn't recorded a database yet adopts one without a reset.
+    """
     with closing(Storage.open(tmp_path)) as unrecorded:
         unrecorded.enter(_GROUP, _STORED)
     nodes, stored = [unrecorded.node], []

@@ -64,7 +64,10 @@ async def test_a_batch_is_stored_in_order_with_its_marker_last(harness):
 
 
 async def test_a_marker_records_the_time_of_the_collections_last_event(harness):
-    """The time is stored separately if the marker's resume token doesn't belong to an event."""
+    """A marker keeps the last event's time even if its position has moved past that event.
+
+    An idle collection's resume token belongs to no event, so the time is stored separately.
+    """
     position = Position(token=high_water_mark(ClusterTime(9, 1)), last_event=ClusterTime(7, 2))
     seq = await harness.port.publish(
         mark_of(LaneProgress(position=position, stream_seq=StreamSeq(0)))

@@ -53,6 +53,7 @@ async def test_a_cluster_message_reaches_only_the_node_that_it_is_addressed_to(t
 
 
 async def test_a_hello_message_is_broadcast_to_all_other_nodes(transports):
+    """A node broadcasts Hello while it is looking for its Raft group or that group's leader."""
     a, b, c = [await transports.connect(node) for node in (_A, _B, _C)]
     await a.send([_hello(_A)], group=None)
     heard = _heard(_hello(_A), None)
@@ -103,7 +104,7 @@ async def test_messages_are_dropped_while_the_receive_queue_is_full(transports):
 
 
 async def test_a_flood_of_hello_broadcasts_does_not_crowd_out_raft_messages(transports):
-    """A proposal still arrives after 1,000 unread Hello messages."""
+    """Nodes broadcast Hello to find their group. A Raft proposal arrives despite 1,000 Hellos."""
     a, b = await transports.connect(_A), await transports.connect(_B)
     await a.send([_hello(_A)] * 1000, group=None)
     await _rest(a)

@@ -27,7 +27,11 @@ _TYPE_BITS = b"\x82\xc0\x1e"
 
 
 async def test_a_server_without_atomic_batches_gets_the_chained_publishing_mode(old):
-    """The new stream already has the marker subject, but no flags that the old server lacks."""
+    """On an old nats-server, mnc publishes ordinary messages without markers ("chained" mode).
+
+    The stream that mnc creates already includes the subject for markers, but none of the options
+    that the old server lacks.
+    """
     await old.port.ensure()
     assert old.port.mode is PublishingMode.CHAINED
     config = (await old.ask("STREAM.INFO"))["config"]
@@ -93,6 +97,7 @@ async def test_events_are_stored_in_order_without_a_marker(unbatched):
 
 
 async def test_a_batch_without_events_stores_nothing(unbatched):
+    """A stream without atomic batches has no markers, so an empty batch has nothing to write."""
     batch = replace(batch_of(unbatched, 1), events=())
     assert await unbatched.port.publish(batch) == 0
     assert await unbatched.stored() == []
@@ -101,7 +106,7 @@ async def test_a_batch_without_events_stores_nothing(unbatched):
 
 @pytest.mark.parametrize("fence", [0, 1, 3, 99])
 async def test_a_batch_with_a_stale_fence_stores_nothing(unbatched, fence):
-    """A batch is accepted only if it expects the sequence of the collection's last event."""
+    """In a stream without markers, the fence is the sequence number of the last event."""
     assert await unbatched.port.publish(batch_of(unbatched, 1, 2)) == 2
     with pytest.raises(FenceLostError):
         await unbatched.port.publish(batch_of(unbatched, 3, fence=fence))
@@ -109,7 +114,11 @@ async def test_a_batch_with_a_stale_fence_stores_nothing(unbatched, fence):
 
 
 async def test_a_writer_continues_after_events_that_another_writer_has_stored(unbatched, connect):
-    """The writer either skips the stored events in its batch, or first rereads the position."""
+    """Two instances take turns publishing a collection to a stream without markers.
+
+    Each either skips the events of its batch that are already stored, or first rereads the
+    position, so every event is stored once.
+    """
     other = await connect(unbatched.port_url, unbatched.name)
     await other.ensure()
     fence = await unbatched.port.publish(batch_of(unbatched, 1, 2))
@@ -189,7 +198,10 @@ async def sequential(unready):
 
 
 async def test_the_sequential_writer_stores_events_in_order(unready, sequential):
-    """The order also holds for events of the same document, which share a subject."""
+    """In a NATS cluster without atomic batches, the sequential writer sends one event at a time.
+
+    The order also holds for events of the same document, which share a subject.
+    """
     first = batch_of(unready, 1, 2, 3)
     same_subject = [event.replace(subject=first.events[0].subject) for event in first.events]
     assert await sequential.publish(replace(first, events=same_subject)) == 3
@@ -201,7 +213,11 @@ async def test_the_sequential_writer_stores_events_in_order(unready, sequential)
 async def test_the_sequential_writer_rejects_a_resent_event_after_the_duplicate_window(
     unready, sequential
 ):
-    """The stale fence reveals the duplicate even though JetStream's deduplication has expired."""
+    """In a NATS cluster without atomic batches, the sequential writer sends one event at a time.
+
+    Its fence is the last event's sequence number, so a resent event is rejected even after
+    JetStream's deduplication has expired.
+    """
     await unready.amend({"duplicate_window": 10**8})
     await sequential.publish(batch_of(unready, 1, 2))
     await trio.sleep(0.3)
@@ -213,7 +229,11 @@ async def test_the_sequential_writer_rejects_a_resent_event_after_the_duplicate_
 async def test_a_writer_that_stalls_after_checking_its_fence_stores_no_duplicate(
     unready, sequential, monkeypatch
 ):
-    """During the stall, a new owner stores the event and the duplicate window expires."""
+    """In a NATS cluster without atomic batches, checking the fence and publishing are two steps.
+
+    Between the steps, a new owner stores the same event and JetStream's duplicate window expires.
+    The late copy must still be rejected.
+    """
     await unready.amend({"duplicate_window": 10**8})
     store = StreamApi.store
 

@@ -64,7 +64,11 @@ def _copying(expression):
 
 
 async def test_bulk_lookup_finds_documents_by_every_type_of_id(db, compare):
-    """A third of the documents are deleted before the lookup, so their `fullDocument` is null."""
+    """A third of the documents are deleted before the lookup, so their `fullDocument` is null.
+
+    In a bulk lookup, mnc fetches `fullDocument` for many update events with one query, instead of
+    using MongoDB's slower `updateLookup`.
+    """
     db.users.insert_many([{"_id": each, "n": n} for n, each in enumerate(IDS)])
     start = now(db)
     db.users.update_many({}, _TOUCH)
@@ -75,7 +79,11 @@ async def test_bulk_lookup_finds_documents_by_every_type_of_id(db, compare):
 
 
 async def test_bulk_lookup_preserves_documents_that_python_cannot_decode(db, compare):
-    """The documents have invalid UTF-8, duplicate fields, or fields that mimic a change event."""
+    """The documents have invalid UTF-8, duplicate fields, or fields that mimic a change event.
+
+    In a bulk lookup, mnc fetches `fullDocument` for many update events with one query, instead of
+    using MongoDB's slower `updateLookup`.
+    """
     lookalike = {"operationType": "update", "ns": {"db": db.name, "coll": "x"}, "documentKey": {}}
     raws = [
         bson.encode({"_id": 1, "text": "??"}).replace(b"??", b"\xff\xfe"),
@@ -100,7 +108,11 @@ async def test_bulk_lookup_preserves_documents_that_python_cannot_decode(db, com
 async def test_bulk_lookup_gives_each_update_the_document_from_its_own_collection(
     db, compare, options
 ):
-    """The collections have the same ids, and a transaction mixes their changes."""
+    """The collections have the same ids, and a transaction mixes their changes.
+
+    In a bulk lookup, mnc fetches `fullDocument` for many update events with one query, instead of
+    using MongoDB's slower `updateLookup`.
+    """
     names = ["users", "movies", "books"]
     for name in names:
         db.create_collection(name, changeStreamPreAndPostImages={"enabled": True})
@@ -126,7 +138,10 @@ async def test_bulk_lookup_gives_each_update_the_document_from_its_own_collectio
 
 
 async def test_no_update_gets_the_document_of_another_database(mongod, db, other_db):
-    """Tenants have the same collection names and ids, and must never see each other's data."""
+    """`mnc` fetches `fullDocument` for many updates at once, and must keep their databases apart.
+
+    Tenants have the same collection names and ids, and must never see each other's data.
+    """
     collections = [each[name] for each in (db, other_db) for name in ("users", "movies")]
     for collection in collections:
         collection.insert_one({"_id": 1, "home": collection.full_name})
@@ -146,7 +161,11 @@ async def test_no_update_gets_the_document_of_another_database(mongod, db, other
 
 
 async def test_bulk_lookup_uses_each_collections_own_collation(mongod, db, request):
-    """A query can use the `_id` index only with the collation of that collection."""
+    """A query can use the `_id` index only with the collation of that collection.
+
+    In a bulk lookup, mnc fetches `fullDocument` for many update events with one query, instead of
+    using MongoDB's slower `updateLookup`.
+    """
     db.create_collection("users", collation=_IGNORING_CASE)
     db.users.insert_many([{"_id": "ann"}, {"_id": "Bob"}])
     for name in ("movies", "books"):
@@ -180,7 +199,11 @@ async def test_bulk_lookup_uses_each_collections_own_collation(mongod, db, reque
 async def test_bulk_lookup_falls_back_to_update_lookup_if_an_id_is_equal_but_not_identical(
     db, compare, old, new, is_updated_again
 ):
-    """A document with `_id` 1 may be reinserted as 1.0, and must not be reported as deleted."""
+    """A document with `_id` 1 may be reinserted as 1.0, and must not be reported as deleted.
+
+    In a bulk lookup, mnc fetches `fullDocument` for many update events with one query, instead of
+    using MongoDB's slower `updateLookup`.
+    """
     db.create_collection("users", collation=_IGNORING_CASE)
     db.users.insert_one({"_id": old})
     start = now(db)
@@ -199,7 +222,12 @@ async def test_bulk_lookup_falls_back_to_update_lookup_if_an_id_is_equal_but_not
 async def test_bulk_lookup_matches_mongodbs_lookup_for_a_dropped_or_recreated_collection(
     db, compare, ending, is_recreated
 ):
-    """MongoDB 6.0 finds the collection by its UUID, and later versions by its name."""
+    """Updates that are read after a drop or rename get the same `fullDocument` with either lookup.
+
+    In a bulk lookup, mnc fetches `fullDocument` for many update events with one query, instead of
+    using MongoDB's slower `updateLookup`. MongoDB 6.0 finds the collection by its UUID, and later
+    versions by its name.
+    """
     for name in ("users", "movies"):
         db[name].insert_one({"_id": 1})
     start = now(db)
@@ -216,7 +244,11 @@ async def test_bulk_lookup_matches_mongodbs_lookup_for_a_dropped_or_recreated_co
 
 
 async def test_bulk_lookup_stays_correct_if_a_collection_is_recreated_between_lookups(mongo, db):
-    """Cached information about the old collection must not change the result."""
+    """Cached information about the old collection must not change the result.
+
+    In a bulk lookup, mnc fetches `fullDocument` for many update events with one query, instead of
+    using MongoDB's slower `updateLookup`.
+    """
     for name in ("users", "movies"):
         db[name].insert_many([{"_id": n} for n in range(350)])
     token = await mongo.source.current_token()
@@ -239,7 +271,11 @@ async def test_bulk_lookup_stays_correct_if_a_collection_is_recreated_between_lo
 
 
 async def test_bulk_lookup_is_not_used_for_a_clustered_collection(db, compare):
-    """A query for several ids would scan the collection."""
+    """In a MongoDB clustered collection, a query for several ids would scan all documents.
+
+    In a bulk lookup, mnc fetches `fullDocument` for many update events with one query, instead of
+    using MongoDB's slower `updateLookup`.
+    """
     db.create_collection("users", clusteredIndex={"key": {"_id": 1}, "unique": True})
     db.users.insert_many([{"_id": n} for n in range(3)])
     start = now(db)
@@ -251,7 +287,11 @@ async def test_bulk_lookup_is_not_used_for_a_clustered_collection(db, compare):
 async def test_bulk_lookup_keeps_replies_bounded_when_small_updates_touch_large_documents(
     db, compare, documents, updates
 ):
-    """The documents total 24 MB for a few kilobytes of events, but no reply exceeds 17 MiB."""
+    """The documents total 24 MB for a few kilobytes of events, but no reply exceeds 17 MiB.
+
+    In a bulk lookup, mnc fetches `fullDocument` for many update events with one query, instead of
+    using MongoDB's slower `updateLookup`.
+    """
     db.users.insert_many([{"_id": n, "text": "x" * 1_000_000} for n in range(documents)])
     start = now(db)
     for _ in range(updates):
@@ -265,9 +305,11 @@ async def test_bulk_lookup_keeps_replies_bounded_when_small_updates_touch_large_
 async def test_bulk_lookup_falls_back_to_update_lookup_if_its_result_needs_a_second_batch(
     mongo, db, compare
 ):
-    """A document in the second batch must not be reported as deleted.
+    """Two 9 MB documents don't fit in one MongoDB reply, and the second must not appear deleted.
 
-    The first batch is within the memory limit, so only the open cursor shows that there is more.
+    In a bulk lookup, mnc fetches `fullDocument` for many update events with one query, instead of
+    using MongoDB's slower `updateLookup`. The first reply is within mnc's memory limit, so only its
+    open cursor shows that there is more.
     """
     db.users.insert_many([{"_id": n, "text": "x" * 9_000_000} for n in range(2)])
     start = now(db)
@@ -279,7 +321,10 @@ async def test_bulk_lookup_falls_back_to_update_lookup_if_its_result_needs_a_sec
 
 
 async def test_the_reported_size_of_a_reply_includes_the_looked_up_documents(db, compare):
-    """Backpressure relies on the reported size to keep memory bounded."""
+    """When mnc adds `fullDocument` to a batch of updates itself, the batch's size includes it.
+
+    Backpressure relies on that size to keep memory bounded.
+    """
     db.users.insert_many([{"_id": n, "text": "x" * 100_000} for n in range(10)])
     start = now(db)
     db.users.update_many({}, _TOUCH)
@@ -289,7 +334,11 @@ async def test_the_reported_size_of_a_reply_includes_the_looked_up_documents(db,
 
 
 async def test_bulk_lookup_applies_one_memory_limit_across_all_collections(mongo_connection, db):
-    """With a limit for each query, one reply about 100 collections could load a gigabyte."""
+    """With a separate limit per collection, updates in 100 collections could load a gigabyte.
+
+    In a bulk lookup, mnc fetches `fullDocument` for many update events with one query, instead of
+    using MongoDB's slower `updateLookup`.
+    """
     names = ["users", "movies"]
     for name in names:
         db[name].insert_one({"_id": 1, "text": "x" * 6000})
@@ -305,7 +354,11 @@ async def test_bulk_lookup_applies_one_memory_limit_across_all_collections(mongo
 async def test_bulk_lookup_caches_metadata_for_a_bounded_number_of_collections(
     mongod, db, monkeypatch
 ):
-    """An unbounded cache would grow with every tenant that comes and goes."""
+    """An unbounded cache would grow forever where collections are often created and dropped.
+
+    In a bulk lookup, mnc fetches `fullDocument` for many update events with one query, instead of
+    using MongoDB's slower `updateLookup`.
+    """
     monkeypatch.setattr(document_lookup, "_MAX_KNOWN_COLLECTIONS", 1)
     names = ["users", "movies", "books"]
     for name in names:
@@ -321,7 +374,11 @@ async def test_bulk_lookup_caches_metadata_for_a_bounded_number_of_collections(
 async def test_an_event_over_16_mib_in_a_backlog_of_updates_is_delivered_whole_and_in_order(
     mongo_with, db
 ):
-    """The event's pre-image makes it too large even before its document is looked up."""
+    """In a backlog, mnc fetches the documents of updates itself instead of using `updateLookup`.
+
+    One update here exceeds MongoDB's 16 MiB limit even without that document, because of its
+    pre-image.
+    """
     mongo, size = mongo_with(before_change="whenAvailable"), 14 * 1024 * 1024
     db.create_collection("users", changeStreamPreAndPostImages={"enabled": True})
     db.users.insert_many([{"_id": n} for n in range(700)])
@@ -339,7 +396,12 @@ async def test_an_event_over_16_mib_in_a_backlog_of_updates_is_delivered_whole_a
 async def test_a_failed_bulk_lookup_neither_skips_nor_repeats_a_prefetched_reply(
     db, compare, monkeypatch
 ):
-    """The lookup of the third reply fails, while the fourth reply is already on its way."""
+    """The lookup for the third batch of events fails after the fourth has already been requested.
+
+    In a bulk lookup, mnc fetches `fullDocument` for many update events with one query, instead of
+    using MongoDB's slower `updateLookup`. After the failure, mnc falls back to `updateLookup`, and
+    must deliver every event once.
+    """
     db.users.insert_many({"_id": number} for number in range(2000))
     start = now(db)
     db.users.update_many({}, _TOUCH)
@@ -360,7 +422,11 @@ async def test_a_failed_bulk_lookup_neither_skips_nor_repeats_a_prefetched_reply
 
 
 async def test_bulk_lookup_falls_back_to_update_lookup_if_its_query_is_rejected(db, compare):
-    """A proxy in front of MongoDB may not support one of the query's options."""
+    """A proxy in front of MongoDB may not support one of the query's options.
+
+    In a bulk lookup, mnc fetches `fullDocument` for many update events with one query, instead of
+    using MongoDB's slower `updateLookup`.
+    """
     db.users.insert_one({"_id": 1})
     start = now(db)
     db.users.update_one({}, _TOUCH)
@@ -391,7 +457,12 @@ async def test_bulk_lookup_falls_back_to_update_lookup_if_its_query_is_rejected(
 async def test_a_backlog_uses_bulk_lookup_unless_the_pipeline_accesses_the_full_document(
     db, compare, stage, is_bulk
 ):
-    """No event is lost or repeated when mnc switches to bulk lookup partway through a backlog."""
+    """No event is lost or repeated when mnc switches to bulk lookup partway through a backlog.
+
+    In a bulk lookup, mnc fetches `fullDocument` for many update events with one query, instead of
+    using MongoDB's slower `updateLookup`. MONGO_PIPELINE runs inside MongoDB, so it couldn't see
+    documents that mnc adds later.
+    """
     db.users.insert_many([{"_id": n, "secret": 1} for n in range(700)])
     start = now(db)
     db.users.update_many({}, _TOUCH)
@@ -403,7 +474,11 @@ async def test_a_backlog_uses_bulk_lookup_unless_the_pipeline_accesses_the_full_
 
 @pytest.mark.parametrize("mode", ["whenAvailable", "required"])
 async def test_post_images_are_not_replaced_by_bulk_lookup_in_a_backlog(mongod, db, mode):
-    """Users choose post-images to get each version, whereas a lookup finds only the latest."""
+    """Users choose post-images to get each version, whereas a lookup finds only the latest.
+
+    In a bulk lookup, mnc fetches `fullDocument` for many update events with one query, instead of
+    using MongoDB's slower `updateLookup`.
+    """
     db.create_collection("users", changeStreamPreAndPostImages={"enabled": True})
     db.users.insert_many([{"_id": n} for n in range(400)])
     start = now(db)
@@ -416,7 +491,11 @@ async def test_post_images_are_not_replaced_by_bulk_lookup_in_a_backlog(mongod, 
 
 
 async def test_a_single_update_after_a_backlog_does_not_use_bulk_lookup(mongo, db):
-    """A separate query would add a round trip of latency, so MongoDB looks up the document."""
+    """Once mnc has caught up, it returns to `updateLookup`, which saves a round trip per event.
+
+    In a bulk lookup, mnc fetches `fullDocument` for many update events with one query, instead of
+    using MongoDB's slower `updateLookup`.
+    """
     db.users.insert_many([{"_id": n} for n in range(700)])
     start = await mongo.source.current_token()
     db.users.update_many({}, _TOUCH)

@@ -28,7 +28,10 @@ async def queue(jetstream):
 
 
 async def test_publishing_continues_after_a_consumer_has_removed_the_marker(queue):
-    """The writer keeps its position in memory, and accepts that a work queue has no marker."""
+    """In a stream with work-queue retention, consuming a marker deletes it.
+
+    mnc then continues from the position that it has in memory.
+    """
     fence = await queue.port.publish(batch_of(queue, 1, 2))
     await queue.purge()
     found = await queue.port.recheck_position("users")
@@ -39,7 +42,10 @@ async def test_publishing_continues_after_a_consumer_has_removed_the_marker(queu
 
 
 async def test_events_that_were_already_consumed_are_not_stored_again(queue):
-    """After a crash, mnc resends from a lagging checkpoint, and JetStream deduplicates by id."""
+    """In a work-queue stream, consumers delete events and markers, so a restart finds no position.
+
+    mnc resends events from its lagging checkpoint, and JetStream deduplicates them by message id.
+    """
     await queue.port.publish(batch_of(queue, *range(1, 8)))
     await queue.purge()
     assert await queue.port.read_position("users") is None
@@ -52,7 +58,11 @@ async def test_events_that_were_already_consumed_are_not_stored_again(queue):
 async def test_after_a_lost_acknowledgement_the_position_is_recovered_from_unconsumed_events(
     queue, connect
 ):
-    """A consumer has removed the batch's marker from the work queue, but not its events."""
+    """A batch is stored in a work-queue stream, but JetStream's acknowledgement is lost.
+
+    A consumer has already removed the batch's marker, so mnc learns from the remaining events that
+    the batch was stored.
+    """
     fence = await queue.port.publish(batch_of(queue, 1))
     same = await connect(queue.url, queue.name)  # simulates a batch whose ack was lost
     await same.ensure()
@@ -76,7 +86,11 @@ async def test_another_writers_marker_fences_out_a_stale_writer_in_a_work_queue(
 async def test_a_writer_does_not_retry_after_seeing_another_writers_marker(
     queue, connect, monkeypatch
 ):
-    """A retry would wrongly succeed once a consumer had removed the marker from the queue."""
+    """A former owner gives up once it sees its successor's marker in a work-queue stream.
+
+    Consumers delete markers from such a stream, so mnc normally retries if its marker is missing.
+    Here a retry would wrongly succeed as soon as the successor's marker was consumed.
+    """
     fence = await queue.port.publish(batch_of(queue, 1))
     other = await connect(queue.url, queue.name)
     await other.ensure()

@@ -31,9 +31,10 @@ async def _store_without_marker(harness, number):
 async def test_a_shared_batch_is_rejected_if_any_of_its_collections_has_a_stale_fence(
     jetstream, nats_session, stale
 ):
-    """An unchecked fence would let a former owner store old events after its successor's.
+    """For throughput, mnc can combine several collections' events in one shared atomic batch.
 
-    The test calls the sender directly, because group commit orders the collections at random.
+    Each collection's fence must be checked, wherever it is in the batch, or a former owner could
+    store old events after its successor's. The test builds the batch itself to control that order.
     """
     former = marked_sender(StreamApi(nats_session, stream=jetstream.name), chains=False)
     seqs = await former.publish_shared(
@@ -52,7 +53,12 @@ async def test_a_shared_batch_is_rejected_if_any_of_its_collections_has_a_stale_
 
 
 async def test_rewriting_the_marker_at_an_old_position_does_not_hide_a_newer_event(jetstream):
-    """A position check may find the event just before the publisher rewrites the old marker."""
+    """Stored events count towards the position even if a later marker has an older position.
+
+    After a failed batch, mnc rewrites the old marker before it checks which events were stored. An
+    event that mnc found before the rewrite must still be found afterwards, or it would be published
+    twice.
+    """
     port = jetstream.port
     fence = await port.publish(batch_of(jetstream, 1))
     await _store_without_marker(jetstream, 2)
@@ -64,7 +70,11 @@ async def test_rewriting_the_marker_at_an_old_position_does_not_hide_a_newer_eve
 async def test_an_event_beyond_the_markers_position_is_found_after_the_stream_was_recreated(
     jetstream,
 ):
-    """The new stream reuses sequence numbers, so the writer must discard those it has cached."""
+    """A partly stored batch can leave an event that is newer than the marker's position.
+
+    mnc remembers up to which sequence number it has already looked for such events. A recreated
+    stream starts again at 1, so mnc must discard that number, or it would miss the event.
+    """
     port = jetstream.port
     await port.publish(batch_of(jetstream, *range(1, 10)))
     await jetstream.delete()
@@ -79,10 +89,10 @@ async def test_an_event_beyond_the_markers_position_is_found_after_the_stream_wa
 async def test_a_writer_that_stalls_before_reading_a_subjects_sequence_stores_no_duplicate(
     jetstream, nats_session
 ):
-    """A new owner stores the same event during the stall.
+    """In a NATS cluster without atomic batches, each event expects its subject's last sequence.
 
-    The writer then reads an up-to-date sequence number, so JetStream alone would accept the
-    duplicate.
+    If mnc stalls before reading that number while a new owner stores the same event, the number is
+    up to date, and JetStream would accept the duplicate. So mnc must notice the takeover itself.
     """
 
     class StallingLookup(MessageLookup):
