@@ -20,7 +20,11 @@ _LIMIT = 100
 
 @virtual_time
 async def test_closing_an_account_frees_a_reservation_that_was_just_granted():
-    """The account is closed before its waiting task wakes up, so `reserve` raises an error."""
+    """No memory stays reserved if a lane stops just as its request for memory is granted.
+
+    An account is one lane's share of the memory limit for buffered events. Here it is closed before
+    the task that waits in `reserve` wakes up, so `reserve` raises an error.
+    """
     budget = ByteBudget(_LIMIT)
     holder, closed = budget.open_account(), budget.open_account()
 
@@ -40,7 +44,11 @@ async def test_closing_an_account_frees_a_reservation_that_was_just_granted():
 
 @virtual_time
 async def test_a_reservation_cancelled_just_as_space_is_freed_leaks_no_bytes():
-    """The waiting task is cancelled, and another account frees its bytes before the task wakes."""
+    """A task that is cancelled while it waits for buffer memory ends up holding none.
+
+    Lanes reserve bytes from a shared memory limit. Here another lane frees its bytes after the
+    cancellation, but before the cancelled task wakes up.
+    """
     budget = ByteBudget(_LIMIT)
     holder, cancelled = budget.open_account(), budget.open_account()
     await holder.reserve(100)
@@ -165,10 +173,11 @@ class _Machine:
 
 @given(_STEPS)
 def test_the_budget_keeps_its_invariants_under_random_operations(steps):
-    """Accounts reserve, free, cancel and close at random, and the total stays within the limit.
+    """The memory limit for buffered events holds while lanes reserve and free bytes at random.
 
-    Only an account that is the sole user may exceed the limit. No reservation waits needlessly,
-    none that waits for free space is overtaken, and no bytes leak.
+    Lanes also cancel reservations and stop. A lane may exceed the limit only if no other lane uses
+    memory. No reservation waits needlessly, none that waits for free space is overtaken, and no
+    bytes leak.
     """
 
     async def run():
@@ -182,7 +191,10 @@ def test_the_budget_keeps_its_invariants_under_random_operations(steps):
 
 
 async def test_a_non_blocking_reservation_respects_the_quota_and_the_queue():
-    """If `reserve_now` could overtake waiting reservations, large events would starve."""
+    """`reserve_now` denies buffer memory if the lane would exceed its share or another is waiting.
+
+    If small requests could overtake a waiting one, a large event might never get its memory.
+    """
     budget = ByteBudget(100)
     one, other = budget.open_account(), budget.open_account()
     assert one.reserve_now(40)
@@ -225,7 +237,10 @@ async def test_a_batch_is_limited_in_both_event_count_and_bytes():
 
 @virtual_time
 async def test_closing_a_route_discards_its_events_and_frees_their_bytes():
-    """The bytes of events that the lane has already taken from the route are freed too."""
+    """When a lane closes its route (its event buffer), all the memory it reserved is freed.
+
+    That includes the memory of events that the lane has already taken out for publishing.
+    """
     budget = ByteBudget(_ROOMY)
     route = _route(budget)
     await route.deliver(events(1, 3))
@@ -238,7 +253,10 @@ async def test_closing_a_route_discards_its_events_and_frees_their_bytes():
 
 @virtual_time
 async def test_non_blocking_delivery_does_not_exceed_the_byte_budget():
-    """`deliver_now` rejects an event that is one byte too large, even if its lane is empty."""
+    """`deliver_now` doesn't buffer an event that would exceed the shared memory limit by one byte.
+
+    This holds even if other lanes use all that memory, and the event's own lane uses none.
+    """
     budget = ByteBudget(100 * _EVENT_BYTES)
     others, route = budget.open_account(), _route(budget)
     await others.reserve(budget.limit_bytes - _EVENT_BYTES + 1)

@@ -73,9 +73,10 @@ class _Lanes:
 @pytest.mark.parametrize(("budget_bytes", "least_events"), [(10**9, 15), (2_000_000, 8)])
 @virtual_time
 async def test_a_backlog_over_many_collections_is_stored_in_few_batches(budget_bytes, least_events):
-    """Batches have a fixed cost, so the reader combines the events of several MongoDB replies.
+    """Events from several change stream replies are combined, as each NATS batch has a fixed cost.
 
-    In this test, one reply has at most 3 events for each collection.
+    Here one reply has at most 3 events per collection, so publishing after every reply would
+    produce tiny batches.
     """
     lanes = _Lanes(300 if budget_bytes > 10**8 else 200, events=4500, budget_bytes=budget_bytes)
     async with lanes.running():
@@ -87,7 +88,10 @@ async def test_a_backlog_over_many_collections_is_stored_in_few_batches(budget_b
 
 @virtual_time
 async def test_a_backlog_over_few_collections_is_passed_on_without_delay():
-    """With only 16 collections, the reader doesn't hold events back to form larger batches."""
+    """With a backlog in only 16 collections, events go to their lanes as soon as they are read.
+
+    Only a backlog that is spread over more collections is held back to form larger batches.
+    """
     lanes = _Lanes(16, events=2000)
     async with lanes.running():
         while lanes.captured < 2000:
@@ -123,7 +127,11 @@ async def test_a_burst_that_exactly_fills_a_mongodb_reply_is_delayed_only_briefl
 @pytest.mark.parametrize(("events", "padding_bytes"), [(70, 0), (3, 100_000)])
 @virtual_time
 async def test_a_collection_with_enough_events_for_a_batch_is_not_held_back(events, padding_bytes):
-    """A busy collection is published while the events of the others are still accumulating."""
+    """A busy collection is published as soon as it has enough events to make a batch worthwhile.
+
+    In a backlog over many collections, mnc holds events back to form larger batches. The events of
+    the quieter collections keep accumulating meanwhile.
+    """
     lanes = _Lanes(100, events=FIRST_BATCH_SIZE)
     for _ in range(events):
         lanes.source.write("c0", padding_bytes=padding_bytes)
@@ -149,9 +157,10 @@ async def test_events_are_held_back_for_batching_for_at_most_two_seconds(reply_s
 @pytest.mark.parametrize("cause", ["stop", "failure", "reopening", "shortage", "ended routes"])
 @virtual_time
 async def test_events_held_back_for_batching_are_passed_on_when_reading_is_interrupted(cause):
-    """The lanes get their events at once if the reader stops, fails or reopens its change stream.
+    """Events that wait to form a larger batch go to their lanes at once if no more can be added.
 
-    The same applies if the byte budget runs out or the routes end.
+    That happens when the change stream is stopped, fails or is reopened, when the memory limit for
+    events is reached, and when delivery to the lanes is ended.
     """
     lanes = _Lanes(100, events=1000, reply_s=0.5)
     budget = lanes.reading.budget
@@ -177,6 +186,11 @@ async def test_events_held_back_for_batching_are_passed_on_when_reading_is_inter
 
 @virtual_time
 async def test_a_cancelled_reader_passes_on_the_events_it_held_back_for_batching():
+    """Cancelling the task that reads the change stream doesn't strand the events it has read.
+
+    In a backlog, that task holds events back to form larger batches. On cancellation, it makes them
+    available to their lanes.
+    """
     lanes = _Lanes(100, events=1000)
     async with run_and_cancelling(lanes.reader.run):
         await lanes.until_captured(1)
@@ -187,7 +201,10 @@ async def test_a_cancelled_reader_passes_on_the_events_it_held_back_for_batching
 
 @virtual_time
 async def test_events_held_back_for_batching_still_count_as_pending():
-    """Otherwise, a checkpoint or a snapshot could get ahead of events that aren't published yet."""
+    """A collection isn't considered idle while its events wait to form a larger batch.
+
+    Otherwise, its checkpoint or a snapshot could get ahead of events that aren't published yet.
+    """
     lanes = _Lanes(100, events=1000)
     async with lanes.running():
         await lanes.until_captured(1)
@@ -197,7 +214,10 @@ async def test_events_held_back_for_batching_still_count_as_pending():
 
 @virtual_time
 async def test_events_are_held_back_for_batching_in_at_most_2000_lanes():
-    """If many more lanes woke up at the same time, they would stall the event loop."""
+    """In a backlog over 3,000 collections, only 2,000 at a time wait to form larger batches.
+
+    The waiting lanes may all be woken at once, and many more would stall the event loop.
+    """
     lanes = _Lanes(3000, events=4000)
     async with lanes.running():
         await lanes.until_captured(2500)
@@ -207,6 +227,10 @@ async def test_events_are_held_back_for_batching_in_at_most_2000_lanes():
 @pytest.mark.parametrize("seed", seeds(4, soak=60))
 @virtual_time
 async def test_every_event_arrives_once_and_in_order_with_any_byte_budget(seed):
+    """Holding events back to form larger batches never loses, repeats or reorders an event.
+
+    The test writes random bursts, with a memory limit for events between 1 byte and 1 GB.
+    """
     rng = random.Random(seed)
     lanes = _Lanes(40, budget_bytes=rng.choice([1, 30_000, 300_000, 10**9]))
     lanes.source._latency = lambda: rng.choice([0, 0.01, 0.3])
@@ -223,7 +247,10 @@ async def test_every_event_arrives_once_and_in_order_with_any_byte_budget(seed):
 
 @virtual_time
 async def test_events_held_back_for_batching_leave_a_quarter_of_the_byte_budget_free():
-    """The budget is shared with the collections of other change streams, which also need memory."""
+    """Events that wait to form larger batches use at most 75% of the memory limit for events.
+
+    The limit is shared with the collections of other change streams, which also need memory.
+    """
     lanes = _Lanes(200, events=4500, budget_bytes=3_000_000)
     used_bytes = []
     async with lanes.running():
@@ -235,7 +262,11 @@ async def test_events_held_back_for_batching_leave_a_quarter_of_the_byte_budget_
 
 @virtual_time
 async def test_events_are_not_held_back_once_their_lane_has_been_notified_of_them():
-    """Otherwise, the lane would block while fetching the events, and stall a running snapshot."""
+    """Once a lane has been woken up for an event, that event stays available to the lane.
+
+    A backlog that begins just then would normally make mnc hold events back to form larger batches.
+    The woken lane would block while fetching its event, and stall a running snapshot.
+    """
     lanes = _Lanes(20)
     async with run_and_cancelling(lanes.reader.run):
         lanes.write(1)

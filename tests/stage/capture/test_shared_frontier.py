@@ -65,7 +65,11 @@ async def test_the_work_per_change_stream_reply_does_not_grow_with_idle_collecti
 @pytest.mark.parametrize("obstacle", ["a full lane", "not caught up"])
 @virtual_time
 async def test_the_cost_of_a_rejected_reader_merge_does_not_grow_with_idle_collections(obstacle):
-    """A new reader tries to merge into an older one after each MongoDB reply, maybe for hours."""
+    """Finding that two change streams can't be merged yet costs the same for 5 or 500 collections.
+
+    mnc tries to merge an extra change stream into the shared one after each reply from MongoDB. A
+    full buffer or a lagging change stream can prevent that for hours.
+    """
 
     async def work(quiet):
         reading = Reading(budget_bytes=20_000)
@@ -84,7 +88,10 @@ async def test_the_cost_of_a_rejected_reader_merge_does_not_grow_with_idle_colle
 
 @virtual_time
 async def test_the_position_of_a_stopped_collection_no_longer_advances_with_the_reader():
-    """The lane saves this position as its checkpoint, so advancing it would skip events."""
+    """A stopped collection's position stays fixed while the shared change stream moves on.
+
+    The lane saves this position as its checkpoint, so advancing it would skip events.
+    """
     reading = Reading()
     users, movies = reading.route("users"), reading.route("movies")
     async with reading.running(reading.reader(users, movies)):
@@ -99,7 +106,11 @@ async def test_the_position_of_a_stopped_collection_no_longer_advances_with_the_
 
 @virtual_time
 async def test_a_collection_detached_from_its_reader_stays_at_its_last_delivered_event():
-    """The collection's next reader starts at this position, so advancing it would skip events."""
+    """A slow collection that is taken off the shared change stream keeps its own position.
+
+    The collection will continue on a separate change stream, after the last event that it received.
+    If its position still followed the shared change stream, events would be skipped.
+    """
     reading = Reading(budget_bytes=40_000)
     stuck, flowing = reading.route("stuck"), reading.route("flowing")
     reading.source.insert("stuck", 100)
@@ -110,9 +121,10 @@ async def test_a_collection_detached_from_its_reader_stays_at_its_last_delivered
 
 @virtual_time
 async def test_an_added_collection_does_not_advance_with_the_old_change_stream():
-    """The old change stream filters the new collection out, so its events would be skipped.
+    """A collection that joins a shared change stream keeps its position until the reopening.
 
-    When the reader reopens at an earlier position, the other collections keep their positions.
+    The change stream that is still open filters the new collection out, so following it would skip
+    events. Reopening further back doesn't move the other collections' positions backwards.
     """
     reading = Reading(budget_bytes=1)
     others = reading.budget.open_account()
@@ -134,7 +146,11 @@ async def test_an_added_collection_does_not_advance_with_the_old_change_stream()
 
 @virtual_time
 async def test_a_collection_reports_no_progress_until_the_reader_reaches_its_position():
-    """Otherwise, a restarted lane would report recovery before it is past the event that failed."""
+    """A lane doesn't count as progressing while the shared change stream is behind its position.
+
+    Here the change stream is still reading older events for another collection. If that counted, a
+    restarted lane would report recovery before it is past the event on which it failed.
+    """
     reading = Reading(budget_bytes=40_000)
     reading.source.insert("slow", 100)
     slow, ahead = reading.route("slow"), reading.route("ahead", reading.source.write("ahead"))
@@ -154,7 +170,10 @@ async def test_a_collection_reports_no_progress_until_the_reader_reaches_its_pos
 async def test_a_closed_route_does_not_displace_the_new_route_of_its_collection(
     is_from_failed_reader,
 ):
-    """A restarted lane has a new route (event buffer), and the reader must deliver to that one."""
+    """After a lane restarts, events go to its new buffer ("route"), and not to its closed old one.
+
+    This holds even if the old buffer is inherited from a failed change stream afterwards.
+    """
     reading = Reading()
     old, new, movies = map(reading.route, ["users", "users", "movies"])
     reader = reading.reader(movies) if is_from_failed_reader else reading.reader(movies, old)
@@ -172,7 +191,10 @@ async def test_a_closed_route_does_not_displace_the_new_route_of_its_collection(
 
 @virtual_time
 async def test_a_lane_that_restarts_while_the_change_stream_opens_gets_its_events():
-    """The first MongoDB reply must not make the reader discard the restarted lane's new buffer."""
+    """A lane restarts and replaces its event buffer before MongoDB's first reply has arrived.
+
+    When the reply arrives, mnc must discard only the old buffer, and deliver to the new one.
+    """
     reading = Reading()
     old, new, movies = map(reading.route, ["users", "users", "movies"])
     token = reading.source.write("users")
@@ -187,7 +209,11 @@ async def test_a_lane_that_restarts_while_the_change_stream_opens_gets_its_event
 
 @virtual_time
 async def test_a_collection_still_reports_progress_while_a_mongodb_reply_is_partly_delivered():
-    """The byte budget blocks the second of two events, and `has_advanced` must remain true."""
+    """A lane that has made progress since its start still reports that while it waits for memory.
+
+    A change stream reply has two events, and only the first fits into the memory limit. The
+    position stops at the first event, and the flag `has_advanced` remains true.
+    """
     reading = Reading(budget_bytes=1)
     users = reading.route("users")
     async with run_and_cancelling(reading.reader(users).run):

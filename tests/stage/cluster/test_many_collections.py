@@ -229,7 +229,11 @@ async def test_an_instance_that_stops_receiving_raft_entries_loses_its_collectio
 @pytest.mark.slow
 @virtual_time
 async def test_the_number_of_raft_snapshots_does_not_grow_with_the_collections():
-    """With a snapshot every 256 entries, a handover would write a quadratic number of bytes."""
+    """Restarting an instance in a cluster with 6,000 collections causes only a few Raft snapshots.
+
+    Moving the instance's collections adds many log entries, and each snapshot lists all
+    collections. With a snapshot every 256 entries, the bytes written would grow quadratically.
+    """
     async with _cluster_of(6000) as cluster:
         disk, indexes = cluster.disk(1), set()
         cluster.network.loses = lambda _: indexes.add(disk.persisted.snapshot.index)
@@ -239,7 +243,11 @@ async def test_the_number_of_raft_snapshots_does_not_grow_with_the_collections()
 
 @virtual_time
 async def test_a_new_collection_is_assigned_once_despite_an_uncommitted_handover():
-    """The leader must account for uncommitted Raft entries, or its assignment has no effect."""
+    """The leader needs only one Raft entry to assign a new collection while another one is moving.
+
+    The entry for that move isn't committed yet. If the leader ignored it when planning, the
+    assignment would have no effect and would have to be proposed again.
+    """
     async with _cluster_of(9) as cluster:
         await trio.sleep(3)
         leader, assigns = cluster.leader(), set()

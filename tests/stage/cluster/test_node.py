@@ -46,7 +46,10 @@ async def test_instances_form_one_raft_group_and_share_the_collections_evenly(se
 @pytest.mark.parametrize(("leads", "within_s"), [(False, TICK_S), (True, 2 * TICK_S)])
 @virtual_time
 async def test_failover_after_a_crash_does_not_wait_for_a_timeout(seed, leads, within_s):
-    """NATS reports "no responders", so failover takes one Raft tick, or two for the leader."""
+    """NATS answers messages to a crashed instance with "no responders", which reveals the crash.
+
+    Failover therefore takes one tick of the Raft timer, or two if the leader crashed.
+    """
     async with working_cluster(seed=seed) as cluster:
         await trio.sleep(seed / len(SEEDS) * TICK_S)  # at any moment of a tick
         leader = cluster.leader()
@@ -75,7 +78,10 @@ async def test_an_idle_cluster_sends_little_more_than_heartbeats():
 
 @virtual_time
 async def test_followers_of_a_frozen_leader_do_not_tick_in_lockstep():
-    """Otherwise, the followers would often start elections at the same time and split the vote."""
+    """When the leader stops responding, the Raft timers of its followers fire at different times.
+
+    Otherwise, the followers would often start elections at the same time and split the vote.
+    """
     async with working_cluster(seed=0) as cluster:
         frozen = cluster.disk(cluster.leader()).node
         asked_at = defaultdict(set)
@@ -183,7 +189,11 @@ async def test_an_instance_with_an_empty_disk_replaces_its_old_node(seed):
 @pytest.mark.slow
 @virtual_time
 async def test_a_spare_replaces_a_crashed_voter_despite_frequent_leader_changes(seed):
-    """No leader lasts for the ten seconds after which an unresponsive member is replaced."""
+    """A fourth, standby instance becomes a Raft voter in place of one that has crashed.
+
+    A voter is replaced after ten seconds without a response. Here no leader lasts that long, so the
+    wait must not start over with each new leader.
+    """
     async with working_cluster(seed=seed, instances=4) as cluster:
         (first, *_rest) = [number for number in cluster.processes if cluster.owned(number)]
         gone = cluster.disk(first).node
@@ -209,7 +219,10 @@ async def test_a_spare_replaces_a_crashed_voter_despite_frequent_leader_changes(
 @pytest.mark.slow
 @virtual_time
 async def test_a_raft_group_that_permanently_lost_its_majority_is_replaced(seed):
-    """After two of three disks are wiped, a new group assigns collections with higher epochs."""
+    """After two of three disks are wiped, the instances form a new Raft group and carry on.
+
+    The new group's epochs (the fencing tokens of collection owners) exceed all those of the old.
+    """
     async with working_cluster(seed=seed) as cluster:
         epochs = [epoch for number in range(3) for epoch in cluster.owned(number).values()]
         for number in (0, 1):
@@ -230,7 +243,10 @@ async def test_a_raft_group_that_permanently_lost_its_majority_is_replaced(seed)
 @virtual_time
 @pytest.mark.slow
 async def test_a_deleted_raft_group_record_is_restored():
-    """Instances that start after the record was dropped from MongoDB don't form a second group."""
+    """A running cluster rewrites the MongoDB document that registers its Raft group if it is lost.
+
+    Instances that start after the deletion therefore don't form a second group.
+    """
     async with working_cluster(seed=1) as cluster:
         (record,) = cluster.register.records
         cluster.register.records.clear()
@@ -305,7 +321,11 @@ def _silent(cluster, number):
 
 @virtual_time
 async def test_a_new_raft_group_uses_higher_epochs_than_any_stored_one():
-    """Ownership epochs must keep increasing, even if an earlier group's clock was an hour ahead."""
+    """An epoch is the fencing token of a collection's owner, so it must never decrease.
+
+    A new Raft group derives its epochs from the clock. They must still exceed those stored by an
+    earlier group whose clock was an hour ahead.
+    """
     ahead = Epoch(round(time.time() * 1000) + 3_600_000)
     async with trio.open_nursery() as nursery:
         cluster = VirtualCluster(nursery)
@@ -319,7 +339,11 @@ async def test_a_new_raft_group_uses_higher_epochs_than_any_stored_one():
 
 @virtual_time
 async def test_no_raft_group_forms_until_the_stored_epochs_can_be_read():
-    """While JetStream is unavailable, the instances wait and the readiness check reports why."""
+    """While JetStream is unavailable, the instances wait and the readiness check reports why.
+
+    A new group has to read the epochs (fencing tokens) of earlier collection owners, so that it can
+    issue higher ones.
+    """
     async with trio.open_nursery() as nursery:
         cluster = VirtualCluster(nursery)
         cluster.newest_epoch = NatsUnavailableError("JetStream doesn't answer")

@@ -50,7 +50,7 @@ async def test_a_new_collection_stores_its_start_position_before_reading_changes
 async def test_a_collection_that_moves_to_another_stream_keeps_its_position():
     """Changing the stream name skips no changes, as long as the position is still in the oplog.
 
-    Otherwise, the collection starts from the current time.
+    If the position has left the oplog, the collection starts from the current time.
     """
     world = await make_world()
     stood = world.source.write("users")
@@ -67,7 +67,11 @@ async def test_a_collection_that_moves_to_another_stream_keeps_its_position():
 
 @virtual_time
 async def test_the_marker_takes_precedence_over_a_checkpoint_recreated_after_a_drop():
-    """After a database drop, discovery creates a later checkpoint, which would skip a change."""
+    """A lane resumes from its marker, even if a recreated checkpoint has a later position.
+
+    Dropping the database deletes the checkpoints. Discovery then treats the collection as new and
+    creates a checkpoint at the current time. Resuming there would skip a change.
+    """
     world = await make_world()
     begun = await world.acquire()
     world.checkpoints.drop()
@@ -80,9 +84,11 @@ async def test_the_marker_takes_precedence_over_a_checkpoint_recreated_after_a_d
 
 @virtual_time
 async def test_a_paused_collection_updates_its_marker_to_the_new_checkpoint_collection():
-    """The marker records the id of the checkpoint collection that holds the pause request.
+    """Even a paused lane rewrites its marker when the checkpoint collection has been replaced.
 
-    That keeps the collection paused if MONGO_URI is switched back to the previous database.
+    A marker names the checkpoint collection that it belongs to, which changes with the database in
+    MONGO_URI. Updating it keeps the collection paused if MONGO_URI is later switched back to the
+    previous database, whose checkpoint has no pause request.
     """
     world = await make_world()
     begun = await world.acquire()
@@ -115,7 +121,11 @@ async def test_instances_that_start_a_new_collection_concurrently_agree_on_its_p
 
 @virtual_time
 async def test_the_checkpoint_is_reset_to_the_marker_if_the_stream_lost_messages():
-    """Otherwise, the stale checkpoint would look valid once its sequence number is reused."""
+    """A checkpoint that refers to a message that the stream has lost is moved back to the marker.
+
+    The stream reuses the lost sequence numbers for new messages. The old checkpoint would then look
+    valid again, and resuming from it would skip events.
+    """
     world = await make_world()
     await world.store.create(NAMESPACE, checkpoint(0, stream_seq=0))
     seq = await world.publish(1, 2, 3, fence=0)
@@ -127,7 +137,10 @@ async def test_the_checkpoint_is_reset_to_the_marker_if_the_stream_lost_messages
 
 @virtual_time
 async def test_a_key_value_bucket_is_marked_for_a_rebuild_if_the_stream_lost_messages():
-    """The bucket may hold values from the lost messages, whose sequence numbers will be reused."""
+    """A NATS key-value bucket that mirrors a collection is rebuilt after data loss in the stream.
+
+    The bucket may hold values from the lost messages, whose sequence numbers will be reused.
+    """
     world = await make_world()
     acquired = await world.acquire(bucket_digest="settings")
     assert (
@@ -174,7 +187,10 @@ async def test_deleting_a_single_checkpoint_restarts_its_collection_from_now():
 
 @virtual_time
 async def test_a_new_owner_retries_its_takeover_while_the_old_owner_is_still_publishing():
-    """Ten conflicts on the marker are retried, but constant conflicts raise FenceLostError."""
+    """A new owner takes over by rewriting the marker, which fails if the old owner just moved it.
+
+    The takeover succeeds after ten such conflicts, but endless conflicts raise FenceLostError.
+    """
     world = await make_world()
     seq = await world.publish(1, 2, fence=0)
     moved = FenceLostError("wrong last sequence")
@@ -284,7 +300,11 @@ async def test_skipping_lost_oplog_history_stores_the_new_position_and_fences_ou
 
 @virtual_time
 async def test_an_old_cancel_request_does_not_cancel_the_snapshot_after_lost_history():
-    """Changes have left the oplog unpublished, so sinks need the snapshot to catch up."""
+    """An earlier request to cancel a snapshot, still in the checkpoint, doesn't affect a new one.
+
+    With MONGO_ON_HISTORY_LOST=snapshot, a snapshot starts when changes have left the oplog
+    unpublished. Consumers need that snapshot to catch up.
+    """
     world, _ = await _forgotten()
     world.checkpoints.ask("users", cancel=1)
     assert (await world.acquire(lost_history="snapshot")).position.backfill is not None
@@ -292,7 +312,12 @@ async def test_an_old_cancel_request_does_not_cancel_the_snapshot_after_lost_his
 
 @virtual_time
 async def test_skipping_lost_oplog_history_is_reported_even_if_the_marker_write_times_out():
-    """The marker was stored despite the timeout, so the next attempt finds no gap to report."""
+    """The skipped changes are reported by the attempt that skips them, even if that attempt fails.
+
+    With MONGO_ON_HISTORY_LOST=now, a lane whose position has left the oplog writes a marker at the
+    current time. Here only the acknowledgement is lost, so the next attempt finds a valid marker
+    and no gap to report.
+    """
     world, lost = await _forgotten()
     world.stream.mark_faults = Script(LOST_ACK)
     with pytest.raises(OutcomeUnknownError):
@@ -305,7 +330,11 @@ async def test_skipping_lost_oplog_history_is_reported_even_if_the_marker_write_
 
 @virtual_time
 async def test_no_changes_are_skipped_if_another_writer_has_replaced_an_expired_position():
-    """The lane failed on a position that had left the oplog, but the current marker is valid."""
+    """Before MONGO_ON_HISTORY_LOST=now skips ahead, the lane checks the current marker again.
+
+    The lane failed on a position that had left the oplog. Another instance has since stored a valid
+    position, so the lane resumes from there.
+    """
     world, lost = await _forgotten()
     moved = Position(token=await world.source.current_token())
     world.source.write("users")

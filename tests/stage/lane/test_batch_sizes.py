@@ -59,7 +59,11 @@ async def test_a_single_event_batch_rejected_as_incomplete_is_retried():
 
 @virtual_time
 async def test_the_publisher_uses_the_batch_size_that_the_stream_driver_requests():
-    """With a high latency to NATS, that size can exceed the 1,000 messages of an atomic batch."""
+    """If the NATS layer allows 2,000 events per batch, 2,500 events are sent as 2,000 and 500.
+
+    The NATS layer raises its limit when latency is high, so the publisher must not impose the usual
+    limit of 1,000 messages itself.
+    """
     stream = await stream_with()
     stream.max_batch_events = 2000
     await publisher_of(stream).publish(events(1, 2500))

@@ -53,7 +53,11 @@ async def _assert_continues_exactly(world, *, oplog_from):
 async def test_idle_collections_need_at_most_eleven_checkpoint_writes_per_round(
     collections, per_round
 ):
-    """Every 30 seconds, ten checkpoints are saved individually and one write advances the rest."""
+    """Advancing the checkpoints of even 200 idle collections takes 11 writes every 30 seconds.
+
+    Ten checkpoints are saved individually. One more write stores a position that all the other idle
+    collections share.
+    """
     world, names = World(), [f"c{number}" for number in range(collections)]
     async with Process(world, *names):
         await trio.sleep(15)
@@ -64,7 +68,11 @@ async def test_idle_collections_need_at_most_eleven_checkpoint_writes_per_round(
 
 @virtual_time
 async def test_idle_collections_resume_from_their_shared_position_after_a_crash():
-    """The tokens in some individual checkpoints have left the oplog, but the shared one hasn't."""
+    """To save writes, mnc stores one recent position for many idle collections together.
+
+    After a crash they resume from that position without loss, although the resume tokens in some of
+    their own checkpoints have left the oplog.
+    """
     world = World()
     async with run_and_cancelling(Process(world, *_NAMES).run):
         await trio.sleep(5)
@@ -76,7 +84,11 @@ async def test_idle_collections_resume_from_their_shared_position_after_a_crash(
 
 @virtual_time
 async def test_advancing_idle_checkpoints_does_not_skip_an_unacknowledged_event(monkeypatch):
-    """Publishing hangs for half of the collections, and no event is missing after a crash."""
+    """A collection whose event awaits an acknowledgement from NATS must not be treated as idle.
+
+    The checkpoints of idle collections advance periodically, which would skip that event. Here
+    publishing hangs for half of the collections, and no event is missing after a crash.
+    """
     world = World()
     async with run_and_cancelling(Process(world, *_NAMES).run):
         await trio.sleep(5)
@@ -91,7 +103,11 @@ async def test_advancing_idle_checkpoints_does_not_skip_an_unacknowledged_event(
 @pytest.mark.parametrize("lagging", ["c0", "c1"])
 @virtual_time
 async def test_an_idle_checkpoint_advances_only_as_far_as_its_own_change_stream(lagging):
-    """A faster change stream may be past changes that the slower one has yet to deliver."""
+    """With two change streams, an idle collection's checkpoint never follows the other one.
+
+    The faster change stream may be past changes that the slower one has yet to deliver, and a crash
+    would then lose those changes.
+    """
     world = World()
     process = Process(world, *_NAMES)
     bare = CaptureOptions(full_document="off")
@@ -110,9 +126,11 @@ async def test_an_idle_checkpoint_advances_only_as_far_as_its_own_change_stream(
 
 @virtual_time
 async def test_advancing_idle_checkpoints_does_not_skip_events_that_the_stream_loses(monkeypatch):
-    """Idle checkpoints advance while the checkpoint write for a published event is still pending.
+    """An event is republished if NATS loses it, even though its collection has since become idle.
 
-    After a crash in which the stream loses that event, the event is published again.
+    The checkpoint write for the event is still pending when the periodic update of idle checkpoints
+    runs. Then mnc crashes and the stream loses the event. The updated checkpoint must not make the
+    next process skip it.
     """
     monkeypatch.setattr("mnc.lane.checkpoint_writer.WriteBudget.reserve", lambda _, now: now + 99)
     world = World(duplicate_window_s=0)
@@ -128,6 +146,7 @@ async def test_advancing_idle_checkpoints_does_not_skip_events_that_the_stream_l
 
 @virtual_time
 async def test_dropped_checkpoints_of_idle_collections_are_recreated_by_the_periodic_update():
+    """After the checkpoint collection is dropped, idle collections get new checkpoints in 30 s."""
     world = World()
     async with run_and_cancelling(Process(world, *_NAMES).run):
         await trio.sleep(5)
@@ -139,6 +158,7 @@ async def test_dropped_checkpoints_of_idle_collections_are_recreated_by_the_peri
 
 @virtual_time
 async def test_idle_checkpoints_are_saved_individually_if_their_shared_update_fails():
+    """One write normally advances many idle collections, with one write each as the fallback."""
     world = World()
     async with run_and_cancelling(Process(world, *_NAMES).run):
         await trio.sleep(5)
@@ -149,9 +169,10 @@ async def test_idle_checkpoints_are_saved_individually_if_their_shared_update_fa
 
 @virtual_time
 async def test_idle_checkpoints_take_turns_being_saved_individually():
-    """Idle collections share one stored position, but older mnc versions need individual ones.
+    """Every 30 seconds, ten more idle collections get their own checkpoint documents updated.
 
-    Saving ten checkpoints every 30 seconds limits how far back such a version resumes.
+    The others advance through one shared position, which older versions of mnc can't read. Taking
+    turns limits how far back such a version resumes after a downgrade.
     """
     world = World()
     async with run_and_cancelling(Process(world, *_NAMES).run):
@@ -163,7 +184,11 @@ async def test_idle_checkpoints_take_turns_being_saved_individually():
 
 @virtual_time
 async def test_a_shutdown_saves_every_idle_checkpoint_even_if_mongodb_is_slow(monkeypatch):
-    """Idle collections share one stored position, but older mnc versions need individual ones."""
+    """At shutdown, each of 200 idle collections gets its own checkpoint document updated.
+
+    While mnc runs, they advance through one shared position. Older versions of mnc can't read that
+    position, so a downgrade needs the individual checkpoints.
+    """
     monkeypatch.setattr("mnc.concurrency.batched_calls._MAX_BATCH", 1)
     world, names = World(), [f"c{number}" for number in range(200)]
     async with Process(world, *names):
@@ -175,9 +200,10 @@ async def test_a_shutdown_saves_every_idle_checkpoint_even_if_mongodb_is_slow(mo
 
 @virtual_time
 async def test_idle_collections_resume_long_after_the_checkpoint_collection_was_dropped():
-    """The recreated checkpoints apply, although the markers still refer to the dropped ones.
+    """Idle collections resume from their recreated checkpoints, and not from their old markers.
 
-    The positions in the markers have left the oplog by then.
+    The markers were written before the drop, so they name the old checkpoint collection, and their
+    positions have left the oplog by the time of the restart.
     """
     world = World()
     async with run_and_cancelling(Process(world, *_NAMES).run):
@@ -192,7 +218,10 @@ async def test_idle_collections_resume_long_after_the_checkpoint_collection_was_
 
 @virtual_time
 async def test_idle_lanes_republish_lost_events_soon_after_a_nats_interruption():
-    """An idle lane must check its marker proactively, because its next event may be months away."""
+    """After a NATS interruption, idle lanes check whether the stream still has their markers.
+
+    Otherwise a lane would notice lost messages only at its next event, which may be months away.
+    """
     world = World(duplicate_window_s=0)
     async with Process(world, *_NAMES):
         await trio.sleep(5)

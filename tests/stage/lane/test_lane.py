@@ -50,7 +50,10 @@ async def _run_with_rounds(lane):
 @pytest.mark.parametrize("error", [None, SourceUnavailableError("away")])
 @virtual_time
 async def test_a_lane_publishes_its_buffered_events_when_its_reader_stops(error):
-    """The events are stored and checkpointed before `run` returns or raises the reader's error."""
+    """When the change stream ends or fails, the events that were already read aren't discarded.
+
+    The lane publishes and checkpoints them, and then returns or raises the change stream's error.
+    """
     world = await make_world()
     lane = world.lane()
     await lane.route.deliver(events(1, 2000))
@@ -66,7 +69,7 @@ async def test_a_lane_publishes_its_buffered_events_when_its_reader_stops(error)
 
 @virtual_time
 async def test_events_count_against_the_byte_budget_until_they_are_acknowledged():
-    """During a NATS outage, the bytes of the pending batch stay reserved."""
+    """During a NATS outage, the pending batch still counts against the memory limit for events."""
     world = await make_world()
     lane = world.lane()
     world.stream.disconnect()
@@ -158,7 +161,7 @@ async def test_the_checkpoint_of_an_idle_collection_keeps_advancing():
 
 @virtual_time
 async def test_the_checkpoint_does_not_advance_past_an_unpublished_event():
-    """During a NATS outage, the checkpoint stays before the event although the reader moves on."""
+    """In a NATS outage, the change stream moves on, but the checkpoint stays before the event."""
     world = await make_world()
     lane = world.lane()
     world.stream.disconnect()
@@ -403,7 +406,11 @@ async def test_the_checkpoint_does_not_skip_an_event_that_arrives_during_a_marke
 
 @virtual_time
 async def test_a_lane_writes_its_marker_while_its_first_events_are_held_back_for_batching():
-    """A later write would make NATS search other collections' new events for the last marker."""
+    """A starting lane writes its first marker at once, even if its events wait for a larger batch.
+
+    That write makes NATS search everything stored since the lane started. The search would be
+    slower later, when other collections have published their backlogs.
+    """
     world = await make_world()
     lane = world.lane()
     async with run_and_cancelling(lane.run):

@@ -107,7 +107,11 @@ async def test_a_batch_that_never_arrives_is_sent_again():
 )
 @virtual_time
 async def test_a_delayed_batch_of_a_cancelled_publisher_causes_no_duplicates(fault, before):
-    """The next publisher skips the events that were already stored, and fences out the rest."""
+    """A batch may still reach the stream after the lane that sent it was cancelled.
+
+    The restarted lane skips the events that were already stored. It also rewrites the marker, so
+    that anything that arrives later fails its fence.
+    """
     stream = await stream_with(fault, duplicate_window_s=0)
     with trio.move_on_after(0.5):
         await publisher_of(stream).publish(events(1, 2))

@@ -219,7 +219,11 @@ async def test_the_dead_letter_of_an_oversized_event_keeps_its_object_store_refe
 @pytest.mark.parametrize("oversize", ["deadletter", "stop", "objectstore"])
 @virtual_time
 async def test_a_small_event_that_nats_rejects_as_too_large_stops_publishing(oversize):
-    """No NATS_OVERSIZE policy helps, because only large events have a shorter form to publish."""
+    """If NATS rejects even a small event as too large, the error is raised under every policy.
+
+    NATS_OVERSIZE can replace an event with a dead letter or an object store reference, but mnc
+    prepares such a replacement only for large events.
+    """
     with pytest.raises(PayloadTooLargeError):
         await _Bench(oversize=oversize).remedies.substitute(
             event(1), PayloadTooLargeError("over max_msg_size")

@@ -27,7 +27,10 @@ def _reads(world):
 
 @virtual_time
 async def test_a_snapshot_requested_during_another_snapshot_survives_a_restart():
-    """After the restart, the filtered snapshot completes and the queued full snapshot follows."""
+    """A full snapshot is requested while a filtered one is running, and then mnc restarts.
+
+    The filtered snapshot completes after the restart, and the full snapshot follows.
+    """
     world = World()
     world.source.insert("users", 50)
     process = Process(world, "users")
@@ -68,7 +71,10 @@ async def test_a_collection_stays_paused_after_its_database_is_dropped():
 
 @virtual_time
 async def test_a_new_pause_request_for_a_paused_collection_is_confirmed():
-    """If an operator resumes and quickly pauses again, mnc sees only a second pause request."""
+    """A pause request is marked as applied in the checkpoint, even if the lane is already paused.
+
+    This happens if an operator resumes and pauses again so quickly that mnc misses the resume.
+    """
     world = World()
     async with Process(world, "users") as process:
         await trio.sleep(1)
@@ -81,7 +87,10 @@ async def test_a_new_pause_request_for_a_paused_collection_is_confirmed():
 @pytest.mark.parametrize("is_resumed", [False, True])
 @virtual_time
 async def test_a_paused_collection_stays_ready_while_it_confirms_another_pause(is_resumed):
-    """The collection stays in the Paused state, and starts only if a resume request follows."""
+    """A second `mnc pause` doesn't briefly restart the lane, which would fail the readiness check.
+
+    The lane stays in the Paused state, and starts only if a resume request follows.
+    """
     world = World()
     async with Process(world, "users") as process:
         await trio.sleep(1)
@@ -186,7 +195,11 @@ async def test_a_lane_does_not_start_if_its_marker_belongs_to_another_database()
 
 @virtual_time
 async def test_changing_the_database_in_mongo_uri_skips_no_changes():
-    """`users` is then called `test.users` in the stream, and resumes from its old name's marker."""
+    """A collection keeps its position when another default database changes its name in NATS.
+
+    Collections outside the database in MONGO_URI get a prefix, so `users` becomes `test.users`. The
+    lane resumes from the marker that was stored under the old name.
+    """
     world = await make_world(home=NAMESPACE.database)
     first = await world.acquire()
     written = world.source.write("users")
@@ -214,7 +227,11 @@ async def test_a_collection_stays_paused_when_the_database_in_mongo_uri_changes(
 
 @virtual_time
 async def test_an_old_cancel_request_does_not_cancel_the_snapshot_after_a_rename():
-    """MongoDB emits no events for a renamed collection's documents, so sinks need the snapshot."""
+    """An earlier request to cancel a snapshot, still in the checkpoint, doesn't affect a new one.
+
+    Renaming `staging` to the watched name `users` starts a snapshot, because MongoDB emits no
+    events for the documents that arrive with a rename.
+    """
     world = World()
     world.source.insert("staging", 3)
     process = Process(world, "users", snapshot_first=True)

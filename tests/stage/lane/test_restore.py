@@ -20,6 +20,11 @@ async def _pass(world, seconds):
 async def test_restoring_the_stream_republishes_the_changes_since_the_backup(
     earlier_changes, later_changes
 ):
+    """After the stream is restored from a backup, the oplog only has to reach back to that backup.
+
+    The collection rarely changes, so the position in its restored marker has already left the
+    oplog. Every change still ends up in the stream exactly once.
+    """
     world = World()
     async with Process(world, "countries"):
         await trio.sleep(5)

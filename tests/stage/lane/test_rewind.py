@@ -139,7 +139,10 @@ async def _meet_a_bug(world, process):
 @pytest.mark.parametrize("interrupt", [_cancel, _forget, _miss_images, _meet_a_bug])
 @virtual_time
 async def test_an_aborted_rewind_leaves_no_document_at_an_old_version(interrupt):
-    """A snapshot follows the rewind, so each document's last message is its latest version."""
+    """If `mnc rewind` stops halfway through replaying old changes, a snapshot follows.
+
+    Otherwise the last message of some documents would be a replayed, outdated version.
+    """
     world = World(latency=lambda: 0.01)
     async with Process(world, "users") as process:
         await trio.sleep(1)
@@ -160,7 +163,11 @@ async def test_an_aborted_rewind_leaves_no_document_at_an_old_version(interrupt)
 @pytest.mark.parametrize("interrupt", [_cancel, _forget])
 @virtual_time
 async def test_an_aborted_rewind_takes_no_snapshot_if_only_inserts_are_watched(interrupt):
-    """For a transactional outbox, a snapshot would also resend messages from before the rewind."""
+    """An aborted `mnc rewind` is normally followed by a snapshot, but not for an outbox.
+
+    The snapshot corrects documents that the partial replay left at an old version. With only
+    inserts there are none, and a snapshot would resend messages from before the replayed period.
+    """
     world = World(latency=lambda: 0.01)
     process = Process(world, "users")
     of_outbox = settings_for(mongo_watch_operations=["insert"])

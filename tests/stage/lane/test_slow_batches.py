@@ -18,7 +18,11 @@ class _Keeper:
 
 @virtual_time
 async def test_a_lane_saves_its_deferred_checkpoint_when_a_batch_takes_over_a_second():
-    """All lanes share one timer, which fires on time for slow batches and never for fast ones."""
+    """A checkpoint write that was postponed to spare MongoDB becomes urgent if NATS is slow.
+
+    The stream may then be losing its markers. One timer for all lanes triggers the write when a
+    batch has been unacknowledged for a second, and never for faster batches.
+    """
     batches = SlowBatches()
     quick, first, second, after_a_pause = (_Keeper() for _ in range(4))
 
@@ -41,6 +45,7 @@ async def test_a_lane_saves_its_deferred_checkpoint_when_a_batch_takes_over_a_se
 
 @virtual_time
 async def test_the_slow_batch_timer_is_off_while_no_batch_is_in_flight():
+    """The timer that detects slow acknowledgements from NATS doesn't wake up an idle process."""
     batches, keeper = SlowBatches(), _Keeper()
     async with run_and_cancelling(batches.run):
         batches.begin(keeper)

@@ -126,14 +126,22 @@ async def _distant_snapshot_s(*, is_busy):
 
 @virtual_time
 async def test_live_changes_barely_slow_down_a_snapshot_over_a_high_latency_link():
-    """Each chunk costs a round trip, so with small chunks a large collection would take days."""
+    """With a distant server, concurrent writes make a snapshot take less than 50% longer.
+
+    A snapshot is read in chunks, and each chunk costs a round trip. If the chunks shrank to let
+    live changes through, a large collection would take days.
+    """
     quiet_s = await _distant_snapshot_s(is_busy=False)
     assert await _distant_snapshot_s(is_busy=True) < 1.5 * quiet_s
 
 
 @virtual_time
 async def test_all_pending_changes_are_published_before_the_next_snapshot_chunk():
-    """With one batch per chunk, the changes of a busy collection would fall further behind."""
+    """A lane alternates between chunks of snapshot documents and all the live changes that wait.
+
+    If it published only one batch of changes between two chunks, a busy collection would fall
+    further and further behind.
+    """
     world = World()
     world.source.insert("users", 100)
     process = Process(world, "users", snapshot_first=True)
@@ -187,9 +195,10 @@ async def test_snapshot_documents_with_invalid_utf8_are_reported_and_still_publi
 
 @virtual_time
 async def test_a_snapshot_stops_if_another_run_has_already_published_documents():
-    """The collection may have changed, so the other run's batch may hold different documents.
+    """A snapshot raises FenceLostError if an earlier attempt has moved the marker unnoticed.
 
-    The lane therefore raises FenceLostError instead of counting that batch as its own.
+    Both attempts began at the same position, but a document was deleted in between. The stored
+    batch therefore holds other documents, and the second attempt must not count it as its own.
     """
     world = await make_world()
     for number in (1, 2, 3):
@@ -298,7 +307,10 @@ async def test_a_snapshot_started_by_an_earlier_mnc_version_is_resumed():
 
 @virtual_time
 async def test_a_rename_during_a_snapshot_restarts_the_snapshot():
-    """A collection renamed to the watched name has other documents, so the progress is reset."""
+    """If another collection is renamed to the watched name, the running snapshot starts over.
+
+    The name now refers to different documents, so the progress so far is meaningless.
+    """
     world = await make_world()
     world.source.insert("users", 400)
     lane = world.lane(await world.acquire(snapshot_first=True))
@@ -406,7 +418,11 @@ async def test_a_snapshot_requested_twice_publishes_each_document_once():
 @pytest.mark.parametrize("after_ms", [0.5, 1.5, 2.5, 3.0, 3.4, 3.6, 4.5])
 @virtual_time
 async def test_a_snapshot_starts_after_any_delayed_event_of_the_previous_owner(after_ms):
-    """An event in flight during the takeover is either stored before the snapshot or rejected."""
+    """The previous owner's last event may still be in flight when the new owner begins a snapshot.
+
+    The event is either stored before the snapshot or rejected, so it can't follow a newer version
+    of its document.
+    """
     world = await make_world()
     first = await world.acquire()
     committed = world.source.write("users")

@@ -45,9 +45,11 @@ async def _with_deferred_checkpoint(world):
 async def test_checkpoint_writes_are_throttled_only_if_markers_suffice_for_recovery(
     has_markers, bucket, writes
 ):
-    """Throttling is off for streams without lasting markers and for key-value buckets.
+    """Checkpoint writes are rate-limited only if a lane can rely on its marker after a crash.
 
-    There, a crash with a lagging checkpoint would cause duplicates or wrong values in the bucket.
+    The limit is off if retention may remove markers, or if the collection is mirrored to a
+    key-value bucket. A lagging checkpoint would then cause duplicates or wrong values in the
+    bucket.
     """
     world, settings, names = World(), FakeLaneSettings(), [f"c{it}" for it in range(20)]
     world.stream.has_lasting_markers = has_markers
@@ -65,7 +67,10 @@ async def test_checkpoint_writes_are_throttled_only_if_markers_suffice_for_recov
 @pytest.mark.usefixtures("no_turns")
 @virtual_time
 async def test_a_deferred_checkpoint_is_saved_when_nats_stops_answering():
-    """A shutdown during the outage would cancel the lane before it could save the checkpoint."""
+    """A checkpoint write that the rate limit has postponed is made promptly in a NATS outage.
+
+    Otherwise a shutdown during the outage would cancel the lane before it saved the checkpoint.
+    """
     world = World()
     async with _with_deferred_checkpoint(world):
         world.stream.disconnect()
@@ -78,7 +83,11 @@ async def test_a_deferred_checkpoint_is_saved_when_nats_stops_answering():
 @pytest.mark.usefixtures("no_turns")
 @virtual_time
 async def test_purging_the_stream_while_a_checkpoint_is_deferred_republishes_nothing():
-    """When the lane finds its marker gone, it saves the checkpoint before it restarts from it."""
+    """A purge removes the marker while the rate-limited checkpoint still lags behind it.
+
+    When the lane finds its marker gone, it brings the checkpoint up to date before it restarts from
+    there.
+    """
     world = World(duplicate_window_s=0.1)
     async with _with_deferred_checkpoint(world):
         world.stream.purge()
@@ -90,6 +99,7 @@ async def test_purging_the_stream_while_a_checkpoint_is_deferred_republishes_not
 @pytest.mark.usefixtures("no_turns")
 @virtual_time
 async def test_a_crash_with_a_deferred_checkpoint_causes_no_loss_or_duplicates():
+    """Rate limiting lets the checkpoint lag, but after a crash the lane resumes from its marker."""
     world = World(duplicate_window_s=0.1)
     with trio.CancelScope() as crash:
         async with _with_deferred_checkpoint(world):
@@ -103,6 +113,7 @@ async def test_a_crash_with_a_deferred_checkpoint_causes_no_loss_or_duplicates()
 @pytest.mark.usefixtures("no_turns")
 @virtual_time
 async def test_pausing_a_collection_saves_its_deferred_checkpoint():
+    """A checkpoint write that the rate limit has postponed is made promptly on `mnc pause`."""
     world = World()
     async with _with_deferred_checkpoint(world) as process:
         await process.ask("users", pause="pause")
@@ -127,7 +138,10 @@ async def test_snapshot_progress_is_checkpointed_without_throttling():
 @pytest.mark.usefixtures("no_turns")
 @virtual_time
 async def test_the_checkpoint_of_a_dropped_collection_is_not_deferred():
-    """A dropped collection stays tracked until its final checkpoint is saved."""
+    """The checkpoint write after a collection's drop bypasses the rate limit for checkpoints.
+
+    mnc can't remove the lane of a dropped collection until that final checkpoint is saved.
+    """
     world = World()
     async with _with_deferred_checkpoint(world):
         world.source.drop("users")
@@ -138,7 +152,10 @@ async def test_the_checkpoint_of_a_dropped_collection_is_not_deferred():
 @pytest.mark.usefixtures("no_turns")
 @virtual_time
 async def test_the_checkpoint_of_an_idle_collection_lags_by_at_most_30_seconds():
-    """Even if the write budget is exhausted, the position has to stay within the oplog window."""
+    """The periodic update of an idle checkpoint bypasses the rate limit for checkpoint writes.
+
+    Otherwise the saved position could fall out of the oplog window.
+    """
     world = World()
     async with _with_deferred_checkpoint(world):
         await trio.sleep(29 - _SOON_S)
@@ -153,7 +170,10 @@ async def test_the_checkpoint_of_an_idle_collection_lags_by_at_most_30_seconds()
 @pytest.mark.usefixtures("no_turns")
 @virtual_time
 async def test_the_checkpoint_after_the_first_event_of_a_lane_is_not_deferred():
-    """The checkpoint records that a marker exists, which is needed to detect the marker's loss."""
+    """The checkpoint write after a lane's first event bypasses the rate limit for checkpoints.
+
+    That write records that a marker exists. Without it, mnc couldn't detect the marker's loss.
+    """
     world = World()
     async with Process(world, "users"):
         await trio.sleep(0.1)
@@ -167,7 +187,10 @@ async def test_the_checkpoint_after_the_first_event_of_a_lane_is_not_deferred():
     [(100, 0.5, 2), (100, 60, 2), (100, 0.1, 10), (600, 0.5, 10)],
 )
 def test_the_write_budget_limits_the_checkpoint_rate_and_the_delay(collections, interval_s, per_s):
-    """Even if all collections write continuously, no checkpoint waits for more than a minute."""
+    """All collections share one rate limit for checkpoint writes, the "write budget".
+
+    Even if hundreds of collections change continuously, no checkpoint waits for more than a minute.
+    """
     budget, rng = WriteBudget(interval_s=interval_s), random.Random(1)
     asks_at, writes = [rng.random() for _ in range(collections)], 0
     while (now := min(asks_at)) < 600:
@@ -179,5 +202,6 @@ def test_the_write_budget_limits_the_checkpoint_rate_and_the_delay(collections, 
 
 
 def test_a_checkpoint_interval_of_zero_disables_the_write_budget():
+    """With CHECKPOINT_INTERVAL_S=0, the shared rate limit never delays a checkpoint write."""
     budget = WriteBudget(interval_s=0)
     assert {budget.reserve(5.0) for _ in range(1000)} == {5.0}

@@ -22,7 +22,11 @@ def calls(monkeypatch):
 
 @virtual_time
 async def test_a_restarted_lane_reuses_its_writer_until_the_collection_is_unassigned(calls):
-    """A second writer would renew the same marker, and one that stays open would leak."""
+    """A collection has one writer, the object that stores its batches and refreshes its marker.
+
+    A second writer after a restart would refresh the same marker too. The writer is closed when the
+    instance gives up the collection, or it would leak.
+    """
     world = World()
     async with Process(world, "users") as process:
         await trio.sleep(1)
@@ -38,14 +42,20 @@ async def test_a_restarted_lane_reuses_its_writer_until_the_collection_is_unassi
 
 @virtual_time
 async def test_storing_the_start_position_of_a_collection_closes_its_writer(calls):
-    """The leader stores a start position for every collection, even those that others will own."""
+    """The NATS writer object that is opened just to set up a start position must not leak.
+
+    The leader stores a start position for every collection, even those that others will own.
+    """
     await Process(World()).builder.begin(ns("users"))
     assert [name for name, _ in calls] == ["close"]
 
 
 @virtual_time
 async def test_a_collection_that_starts_paused_has_its_marker_renewed(calls):
-    """A pause may last longer than the stream's maximum age."""
+    """A paused collection's marker is rewritten periodically, even if the pause predates startup.
+
+    Otherwise the marker would expire during a pause that outlasts the stream's `max_age`.
+    """
     world = World()
     await Process(world, "users").run_for(1)
     world.checkpoints.ask("users", pause="pause")

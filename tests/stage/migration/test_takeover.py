@@ -91,7 +91,10 @@ async def test_a_migrated_token_takes_precedence_over_an_older_position_in_the_s
 
 @virtual_time
 async def test_migration_aborts_if_the_stream_has_advanced_past_the_chosen_token():
-    """The previous connector must still be publishing, so no checkpoint is written."""
+    """Migrating from a previous connector fails if the stream is ahead of that connector's token.
+
+    Such a newer position means that the connector is still publishing, so no checkpoint is written.
+    """
     source, stream, store = FakeSource(), FakeStream(), FakeCheckpointCollection().store()
     newest, later = source.write("users"), source.write("users")
     await mark(stream, later)

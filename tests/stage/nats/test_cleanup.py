@@ -140,9 +140,10 @@ async def _world(**config):
 
 @virtual_time
 async def test_old_markers_do_not_accumulate_if_all_consumers_filter_them_out():
-    """Each marker replaces the previous one at once, so no costly bulk cleanup is ever needed.
+    """If no consumer receives markers, each new marker deletes the previous one by a NATS rollup.
 
-    This holds after a consumer is created, after an outage, and when listing consumers fails.
+    mnc suspends rollups only for consumers that receive markers, which rollups would disturb.
+    Creating a filtered consumer, an outage, or a failure to list consumers must not suspend them.
     """
     async with _world() as world:
         for _ in range(8):
@@ -161,9 +162,11 @@ async def test_old_markers_do_not_accumulate_if_all_consumers_filter_them_out():
 @pytest.mark.parametrize("is_announced", [True, False])
 @virtual_time
 async def test_marker_rollups_stop_when_an_unfiltered_consumer_is_created(is_announced):
-    """Rollups stop at once if NATS sends an advisory about the new consumer.
+    """`mnc` stops deleting old markers with each batch once a consumer receives the markers too.
 
-    Without an advisory, they stop within a second and `stream.consumer_noticed_late` is logged.
+    Such a deletion (a NATS rollup) disturbs that consumer's redeliveries. Rollups stop at once if
+    NATS sends an advisory about the new consumer. Otherwise they stop within a second, and
+    `stream.consumer_noticed_late` is logged.
     """
     with capture_logs() as log:
         async with _world() as world:
@@ -178,6 +181,11 @@ async def test_marker_rollups_stop_when_an_unfiltered_consumer_is_created(is_ann
 
 @virtual_time
 async def test_frequent_consumer_creation_barely_delays_publishing():
+    """Creating a consumer before every batch adds less than 25% to the publishing latency.
+
+    mnc has to inspect each new consumer, because deleting old markers disturbs consumers that
+    receive them.
+    """
     async with _world() as world:
         world.session.latency = lambda: 0.05
         for _ in range(400):
@@ -210,7 +218,11 @@ async def test_marker_cleanup_is_paced_by_server_time_not_by_latency(
 
 @virtual_time
 async def test_a_long_marker_cleanup_pauses_for_a_minute_to_allow_redeliveries():
-    """The rollups that remove old markers disturb redeliveries to unfiltered consumers."""
+    """Deleting many old markers is interrupted for a minute, so that consumers get redeliveries.
+
+    Each deletion is a NATS rollup, which empties the redelivery queue of every consumer whose
+    filter includes the markers.
+    """
     async with _world() as world:
         consumer, world.recount_s = world.add_consumer(""), 1
         await world.write(600, every_s=0.01, collections=50)
@@ -222,6 +234,11 @@ async def test_a_long_marker_cleanup_pauses_for_a_minute_to_allow_redeliveries()
 
 @virtual_time
 async def test_a_consumer_that_blocks_marker_cleanup_is_reported_until_it_catches_up():
+    """A problem is reported if a lagging AckAll consumer prevents the deletion of old markers.
+
+    NATS treats a deleted marker as acknowledged, which with AckAll would also acknowledge the
+    events before it. Once the consumer catches up, the markers are deleted and the report clears.
+    """
     async with _world() as world:
         world.add_consumer("cs.>")
         stuck = world.add_consumer("", "all")
@@ -238,9 +255,10 @@ async def test_a_consumer_that_blocks_marker_cleanup_is_reported_until_it_catche
 @pytest.mark.parametrize("collections", [1, 10])
 @virtual_time
 async def test_old_markers_do_not_fill_the_stream_if_a_consumer_is_always_mid_batch(collections):
-    """Old markers can't be removed while an AckAll consumer has yet to acknowledge them.
+    """Old markers are deleted even if an AckAll consumer nearly always has some unacknowledged.
 
-    When the stream is nearly full, publishing waits for the consumer instead of failing.
+    Deleting such a marker would also acknowledge the events before it. So when the stream is nearly
+    full, publishing waits for the consumer to catch up, and the markers are then deleted.
     """
     async with _world(max_msgs=400, max_age=15 * 10**9) as world:
         consumer = world.add_consumer("", "all")
@@ -251,7 +269,11 @@ async def test_old_markers_do_not_fill_the_stream_if_a_consumer_is_always_mid_ba
 
 @virtual_time
 async def test_a_consumer_that_never_acknowledges_stalls_publishing_only_once():
-    """Publishing waits for the consumer so that old markers can be removed, and then gives up."""
+    """In a nearly full stream, publishing waits once for a stuck consumer, and then carries on.
+
+    mnc wants to make room by deleting old markers, which is safe only after the AckAll consumer has
+    acknowledged them.
+    """
     async with _world(max_msgs=400) as world:
         consumer = world.add_consumer("", "all")
         await world.write(5)

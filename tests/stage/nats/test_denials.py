@@ -13,7 +13,11 @@ from mnc.nats.connection.optional_requests import OptionalRequest
 )
 @virtual_time
 async def test_an_optional_request_backs_off_only_after_a_permission_error(code, expected):
-    """nats-server logs every denied request, so frequent retries would flood its log."""
+    """A NATS request that mnc can do without, such as listing consumers, backs off if denied.
+
+    nats-server logs every denied request, so frequent retries would flood its log. Other errors
+    cause no backoff.
+    """
     request, sent = OptionalRequest(), []
 
     def send(minute):

@@ -122,6 +122,10 @@ def _stored(numbers):
 
 @virtual_time
 async def test_waiting_lanes_share_one_batch_and_each_gets_its_own_fence():
+    """The batches of 100 lanes that wait for their turn to publish are sent as one atomic batch.
+
+    Each lane gets back the sequence number of its own marker, which is its next fence.
+    """
     stream = _Stream()
     assert await stream.round(range(1, 101)) == _stored(range(1, 101))
     assert list(map(len, stream.sent)) == [1, 100]
@@ -130,13 +134,18 @@ async def test_waiting_lanes_share_one_batch_and_each_gets_its_own_fence():
 
 @virtual_time
 async def test_a_shared_batch_has_each_collection_only_once():
-    """Two batches of one collection could both pass the fence check, and store duplicates."""
+    """When waiting batches are merged into one atomic batch, two of one collection are kept apart.
+
+    Within one atomic batch, both could pass the same fence check and store duplicates.
+    """
     stream = _Stream()
     await stream.round([1, 1, 2, 2])
     assert list(map(sorted, stream.shared)) == [[1, 2], [1, 2]]
 
 
 def test_a_single_batch_is_sent_without_yielding_to_the_event_loop():
+    """A batch is sent at once if nothing is in flight, without waiting for others to merge with."""
+
     async def publish_alone(*_):
         return 7
 
@@ -162,6 +171,10 @@ def test_a_single_batch_is_sent_without_yielding_to_the_event_loop():
 )
 @virtual_time
 async def test_shared_batches_respect_the_size_limits_and_the_in_flight_limit(options, sizes):
+    """The batches of several lanes are merged only up to the limits on messages and bytes.
+
+    The rest go into further batches, which are sent one by one if only one may be in flight.
+    """
     stream = _Stream()
     assert await stream.round(range(1, 8), **options) == _stored(range(1, 8))
     assert list(map(len, stream.sent)) == sizes
@@ -170,7 +183,11 @@ async def test_shared_batches_respect_the_size_limits_and_the_in_flight_limit(op
 
 @virtual_time
 async def test_batches_that_cannot_be_merged_are_sent_concurrently():
-    """Batches that waited together count once against the in-flight limit, even if not merged."""
+    """Lanes that waited for their turn together publish in one round trip, merged or not.
+
+    Their batches are normally merged into one atomic batch. Those that can't be merged are sent at
+    the same time, and the whole group counts as one against the limit on batches in flight.
+    """
     stream = _Stream()
     stream.cannot_share = {2, 4}
     assert await stream.round(range(1, 7)) == _stored(range(1, 7))
@@ -185,7 +202,11 @@ async def test_batches_that_cannot_be_merged_are_sent_concurrently():
 )
 @virtual_time
 async def test_a_rejected_collection_is_excluded_from_later_shared_batches(error):
-    """JetStream rejects a shared batch as a whole, so the other collections must retry once."""
+    """A collection that JetStream rejects is no longer merged into one batch with other lanes.
+
+    JetStream rejects a merged batch as a whole. The other collections have to retry the first time,
+    but aren't affected afterwards.
+    """
     stream, lanes = _Stream(), range(1, 21)
     stream.errors[7] = error("rejected")
     expected = _stored(lanes) | {7: error}
@@ -201,6 +222,11 @@ async def test_a_rejected_collection_is_excluded_from_later_shared_batches(error
 
 @virtual_time
 async def test_an_intermittently_rejected_collection_is_sent_separately_until_it_recovers():
+    """A collection of which every third batch is rejected isn't merged with other lanes' batches.
+
+    One rejection would fail the merged batch for all lanes. Merging resumes once the rejections
+    have stopped for a while.
+    """
     stream, lanes = _Stream(), range(1, 6)
     stream.errors[3] = FenceLostError("another writer")
     await stream.round(lanes)
@@ -219,7 +245,10 @@ async def test_an_intermittently_rejected_collection_is_sent_separately_until_it
 @pytest.mark.parametrize("error", [OutcomeUnknownError, NatsUnavailableError])
 @virtual_time
 async def test_after_an_outage_each_lane_sends_one_separate_batch_before_sharing_again(error):
-    """The failed shared batch isn't retried automatically: each lane gets the error first."""
+    """If a batch merged from several lanes gets no answer, each of those lanes gets the error.
+
+    Each lane then publishes by itself, and its batches are merged again after one success.
+    """
     stream, lanes = _Stream(), range(1, 6)
     stream.errors[3] = error("no answer")
     assert await stream.round(lanes) == dict.fromkeys(lanes, error)
@@ -233,6 +262,10 @@ async def test_after_an_outage_each_lane_sends_one_separate_batch_before_sharing
 
 @virtual_time
 async def test_shared_batches_adapt_to_the_batch_size_limit_of_the_server():
+    """If NATS rejects a batch merged from many lanes as too large, fewer lanes are merged.
+
+    Every lane's events are still stored, and a minute later mnc tries the full size again.
+    """
     stream, lanes = _Stream(), range(1, 101)
     stream.max_messages = 60
     rejected = 0
@@ -249,6 +282,7 @@ async def test_shared_batches_adapt_to_the_batch_size_limit_of_the_server():
 
 @virtual_time
 async def test_a_lane_cancelled_while_waiting_is_left_out_of_the_shared_batch():
+    """When waiting lanes' batches are merged into one, a cancelled lane's batch isn't included."""
     stream = _Stream()
     scopes = {1: trio.move_on_at(0.75 * _ROUND_TRIP_S)}
     assert await stream.round([1, 2, 3], scopes=scopes) == _stored([2, 3])
@@ -258,7 +292,11 @@ async def test_a_lane_cancelled_while_waiting_is_left_out_of_the_shared_batch():
 @pytest.mark.parametrize("is_sender", [False, True])
 @virtual_time
 async def test_a_lane_can_be_cancelled_while_its_shared_batch_is_in_flight(is_sender):
-    """If the cancelled lane was sending the batch, the other lanes get OutcomeUnknownError."""
+    """Cancelling a lane takes effect at once, even if its batch was merged with other lanes'.
+
+    One of the lanes sends the merged batch for all. If that lane is cancelled, the others get
+    OutcomeUnknownError. Otherwise they succeed.
+    """
     stream, lanes = _Stream(), range(1, 6)
     scopes = {number: trio.CancelScope() for number in lanes}
 
@@ -280,6 +318,10 @@ async def test_a_lane_can_be_cancelled_while_its_shared_batch_is_in_flight(is_se
 @pytest.mark.parametrize("seed", seeds(5, soak=200))
 @virtual_time
 async def test_the_in_flight_limit_is_intact_after_random_cancellations_and_failures(seed):
+    """After 30 lanes publish, fail and are cancelled, exactly three batches can still be in flight.
+
+    Three is the configured limit, so no slot was leaked or freed twice.
+    """
     rng, stream, numbers = random.Random(seed), _Stream(slots=3), count(1)
     kinds = (FenceLostError, OutcomeUnknownError, StreamFullError)
 

@@ -44,7 +44,11 @@ async def _store_due_marker(port):
 @pytest.mark.parametrize("delay_s", [it / 2000 for it in range(14)])  # a request takes 1 ms
 @virtual_time
 async def test_a_concurrent_marker_renewal_does_not_make_a_publish_fail(delay_s, numbers):
-    """A failed fence check would make the lane assume that another instance took over."""
+    """A publish succeeds while the same instance rewrites the marker to keep it from expiring.
+
+    The rewrite changes the marker's sequence number. If the batch failed its fence because of that,
+    the lane would assume that another instance took over.
+    """
     async with _owner(FakeNatsServer(unix_time)) as port:
         fence = await _store_due_marker(port)
         async with trio.open_nursery() as nursery:
@@ -56,7 +60,11 @@ async def test_a_concurrent_marker_renewal_does_not_make_a_publish_fail(delay_s,
 
 @virtual_time
 async def test_a_marker_renewal_during_a_position_read_keeps_the_fence_valid(monkeypatch):
-    """The read returns a marker that was just replaced, and the next publish still succeeds."""
+    """A lane can still publish if its marker was rewritten while the lane was reading it.
+
+    The instance rewrites ("renews") markers in the background to keep them from expiring, so the
+    read returns a sequence number that is already outdated.
+    """
     server, search = FakeNatsServer(unix_time), renewal.last_positions
 
     async def search_before_a_renewal(*arguments, **options):
@@ -76,9 +84,11 @@ async def test_a_marker_renewal_during_a_position_read_keeps_the_fence_valid(mon
 
 @virtual_time
 async def test_a_renewed_marker_does_not_hide_a_late_event_of_the_previous_owner(monkeypatch):
-    """The event arrives without a marker, just after the new owner has read the position.
+    """Rewriting a marker to keep it from expiring must not conceal an event that it doesn't cover.
 
-    The next owner must still find the event, or it would publish a duplicate.
+    The previous owner's event arrives without a marker, just after the new owner has read the
+    position. The new owner then rewrites the old marker. A third owner must still find the event,
+    or it would publish a duplicate.
     """
     server, search = FakeNatsServer(unix_time), renewal.last_positions
 
@@ -102,10 +112,10 @@ async def test_a_renewed_marker_does_not_hide_a_late_event_of_the_previous_owner
 
 @virtual_time
 async def test_a_writer_does_not_reuse_cached_state_for_a_different_marker():
-    """When two instances publish in turn, each one's cached state becomes stale.
+    """When two instances publish a collection in turn, neither relies on what it last published.
 
-    A writer must not send an outdated `Mnc-Previous` header, and rereading the position must not
-    make an outdated fence valid.
+    The first instance omits the `Mnc-Previous` header, which would point to the wrong preceding
+    event. The second instance's outdated fence is rejected, even after it has reread the position.
     """
     server = FakeNatsServer(unix_time)
     async with _owner(server) as port, _owner(server) as other:
@@ -120,7 +130,11 @@ async def test_a_writer_does_not_reuse_cached_state_for_a_different_marker():
 
 @virtual_time
 async def test_the_loss_of_the_newest_of_many_markers_is_noticed():
-    """The data loss check samples the markers, and a server loses its newest messages first."""
+    """`mnc` detects that NATS has lost the most recent of the markers of 150 collections.
+
+    The check looks at only some markers. It has to include the newest, because a server loses its
+    newest messages first.
+    """
     server = FakeNatsServer(unix_time)
     async with _owner(server) as port:
         for number in range(150):

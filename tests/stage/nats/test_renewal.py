@@ -89,7 +89,10 @@ class _Stream:
 @pytest.mark.parametrize("max_age_s", [0, 7 * 24 * _HOUR_S])
 @virtual_time
 async def test_idle_markers_are_checked_for_renewal_only_every_ten_minutes(monkeypatch, max_age_s):
-    """Examining 20,000 markers stalls the event loop."""
+    """`mnc` rarely scans for markers that must be rewritten ("renewed") before they expire.
+
+    An instance may own 20,000 markers, and examining them all stalls the event loop.
+    """
     stream = _Stream(monkeypatch, max_age_s=max_age_s)
     for number in range(10):
         await stream.own(f"c{number}")
@@ -99,6 +102,7 @@ async def test_idle_markers_are_checked_for_renewal_only_every_ten_minutes(monke
 
 @virtual_time
 async def test_markers_are_renewed_at_a_quarter_of_the_maximum_age_of_the_stream(monkeypatch):
+    """With a `max_age` of four hours, a marker is rewritten hourly so that it never expires."""
     stream = _Stream(monkeypatch, max_age_s=4 * _HOUR_S)
     for number in range(10):
         await stream.own(f"c{number}", age_s=37 * number)
@@ -109,7 +113,10 @@ async def test_markers_are_renewed_at_a_quarter_of_the_maximum_age_of_the_stream
 
 @virtual_time
 async def test_stream_growth_triggers_marker_renewal_except_for_closed_writers(monkeypatch):
-    """After the stream grows by 9 MB, only the collection that is still owned gets a new marker."""
+    """After the stream grows by 9 MB, an idle collection's marker is rewritten at the stream's end.
+
+    This doesn't apply to a collection that the instance no longer owns, whose writer is closed.
+    """
     stream = _Stream(monkeypatch)
     await stream.own("users")
     closed = await stream.own("movies")
@@ -122,6 +129,10 @@ async def test_stream_growth_triggers_marker_renewal_except_for_closed_writers(m
 
 @virtual_time
 async def test_a_nearly_expired_marker_is_renewed_once_its_collection_is_acquired(monkeypatch):
+    """An instance that takes over a collection promptly rewrites a marker that is about to expire.
+
+    The instance doesn't wait for its next periodic scan of all markers.
+    """
     stream = _Stream(monkeypatch, max_age_s=400 * _HOUR_S)
     await stream.own("users")
     await stream.run(10)
@@ -132,6 +143,7 @@ async def test_a_nearly_expired_marker_is_renewed_once_its_collection_is_acquire
 
 @virtual_time
 async def test_a_marker_renewal_rejected_by_a_full_stream_is_retried_soon(monkeypatch):
+    """If rewriting a nearly expired marker fails, the next attempt follows within ten seconds."""
     stream = _Stream(monkeypatch, max_age_s=400 * _HOUR_S)
     await stream.own("users", age_s=399 * _HOUR_S)
     stream.is_full = True

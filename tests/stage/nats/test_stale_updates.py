@@ -35,7 +35,11 @@ class _FreezingApi:
 
 @virtual_time
 async def test_a_delayed_stream_update_does_not_revert_a_raised_maximum_age():
-    """If a frozen instance wrote back the old `max_age`, NATS would delete older events at once."""
+    """An instance that freezes between reading and updating the stream's config reads it again.
+
+    Somebody has raised `max_age` meanwhile. If the instance wrote the old value back, NATS would
+    delete older events at once.
+    """
     api = _FreezingApi()
     await RetentionKeeper(api).apply(Retention(replicas=3))
     assert (api.config.max_age_ns, api.config.num_replicas) == (30 * _DAY_NS, 3)

@@ -72,10 +72,11 @@ def test_the_rewind_suggested_by_a_warning_recovers_skipped_changes(before, afte
 
 
 def test_switching_from_a_glob_to_names_soon_after_a_drop_warns_of_skipped_changes():
-    """The collection is recreated while mnc is down, and the suggested rewind recovers its insert.
+    """`mnc` warns if it may have skipped changes of a collection that was dropped and recreated.
 
-    After the drop, mnc deleted the checkpoint, but the marker has not expired yet. That state looks
-    the same as a deliberate reset of the collection's position.
+    mnc deletes the checkpoint after the drop. While mnc is down, the collection is recreated and
+    the glob is replaced with names. A marker without a checkpoint looks like a deliberate reset, so
+    mnc starts from now. The `mnc rewind` in the warning recovers the skipped insert.
     """
     steps = [_GLOBS, *_RECENT_RELEASE, *_STOP, Write("users", _WAITING), _NAMES, Sleep(5)]
     outcome = run(steps)
@@ -87,10 +88,11 @@ def test_switching_from_a_glob_to_names_soon_after_a_drop_warns_of_skipped_chang
 
 
 def test_watching_a_dropped_collection_by_name_recovers_changes_missed_in_a_stream_switch():
-    """A glob can't find a collection that was dropped while the stream and checkpoints changed.
+    """The last changes of a dropped collection can be recovered by listing it in the settings.
 
-    A warning suggests listing the collection by name. It then resumes from its marker in the
-    previous stream.
+    While mnc is down, the collection is written to and dropped. mnc restarts with another stream
+    and checkpoint database, where its glob can't find the collection, and logs a warning. Once
+    listed by name, the collection resumes from its marker in the previous stream.
     """
     steps = [_GLOBS, *_PUBLISH, Write("test", 0), Sleep(1), *_STOP]
     # After the release of another collection, not even a recreation leads to the marker.
@@ -107,10 +109,10 @@ def test_watching_a_dropped_collection_by_name_recovers_changes_missed_in_a_stre
 
 
 def test_pending_changes_of_a_paused_and_dropped_collection_can_be_recovered_in_a_new_stream():
-    """After a switch of streams, the glob no longer finds the dropped collection, so mnc warns.
+    """A collection is paused, written to and dropped, and mnc then restarts with another stream.
 
-    The pending changes precede discovery's position. Listing the collection by name and resuming it
-    publishes them.
+    The glob no longer finds the dropped collection, so mnc warns that changes may be missing.
+    Listing the collection by name and resuming it publishes them.
     """
     moved = replace(_GLOBS, stream="payments")
     steps = [_GLOBS, *_PUBLISH, Pause("users"), Sleep(5), Write("users", _WAITING), Drop("users")]
@@ -127,10 +129,11 @@ def test_pending_changes_of_a_paused_and_dropped_collection_can_be_recovered_in_
 
 @pytest.mark.parametrize("earlier", [_GLOBS, replace(_GLOBS, stream="payments")])
 def test_duplicates_after_switching_back_to_an_old_checkpoint_database_cause_a_warning(earlier):
-    """A dropped and recreated collection resumes from an outdated checkpoint.
+    """`mnc` warns of duplicates when it has to resume a collection from an outdated checkpoint.
 
-    Its marker has expired, and the events since that checkpoint were published on other subjects,
-    so mnc publishes them again.
+    MONGO_URI is switched to another database and later back, where the old checkpoint remains. In
+    between, the collection was dropped and its marker expired. When the collection is recreated,
+    the events since the old checkpoint are published again.
     """
     steps = [earlier, Sleep(4), Write("users", 1), Sleep(4), *_STOP]
     steps += [replace(_GLOBS, home="office"), *_RELEASE, *_STOP]
@@ -144,7 +147,10 @@ def test_duplicates_after_switching_back_to_an_old_checkpoint_database_cause_a_w
 
 
 def test_changing_the_stream_and_the_checkpoint_database_together_warns_but_continues():
-    """Skipped changes can't be ruled out, but an error would also block safe migrations."""
+    """With a new stream and new checkpoints at once, mnc can't be sure that it skipped nothing.
+
+    mnc only warns, because an error would also block migrations that lose nothing, like this one.
+    """
     outcome = run([_GLOBS, *_PUBLISH, *_STOP, Write("users", _WAITING), _MOVED, Sleep(5)])
     assert not outcome.broken
     assert len(_inserts(outcome, _MOVED, _WAITING)) == 1

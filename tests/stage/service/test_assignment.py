@@ -133,7 +133,8 @@ async def test_a_collection_that_stopped_with_an_error_can_be_handed_over():
 async def test_a_collection_that_is_assigned_back_waits_until_its_old_lane_has_drained():
     """An instance never runs two lanes for one collection.
 
-    An assignment that is superseded during the wait is given up without starting a lane.
+    The collection is taken away and assigned back twice while its old lane still waits for NATS.
+    Only the latest assignment starts a lane, after the old lane has published its events.
     """
     world = World()
     async with Process(world, "users", epoch=1) as process:
@@ -162,7 +163,7 @@ async def test_a_collection_that_is_assigned_back_waits_until_its_old_lane_has_d
 async def test_random_reassignments_publish_every_change_exactly_once(seed):
     """Collections move between two instances, with overlapping owners and NATS outages.
 
-    Each assignment is given up exactly once, and all buffers are freed.
+    An instance confirms the end of each assignment exactly once, and all buffers are freed.
     """
     rng = random.Random(seed)
     world = World(latency=lambda: rng.uniform(0.0005, 0.003))

@@ -64,7 +64,10 @@ async def test_a_collection_created_during_a_restart_with_other_globs_loses_no_c
 @pytest.mark.parametrize("watched", ["orders", "ord*"])
 @virtual_time
 async def test_an_oplog_gap_during_a_switch_of_streams_is_counted_in_the_metrics(watched):
-    """The alert on skipped changes must fire whether a name or a glob selects the collection."""
+    """`mnc` restarts with another NATS stream after an unpublished change has left the oplog.
+
+    The metric for skipped changes counts the gap, whether a name or a glob selects the collection.
+    """
     servers = _Servers()
     async with servers.connector(watched):
         servers.source.write("orders")
@@ -77,7 +80,11 @@ async def test_an_oplog_gap_during_a_switch_of_streams_is_counted_in_the_metrics
 
 @virtual_time
 async def test_an_oplog_gap_is_counted_in_the_metrics_before_the_collection_has_an_owner():
-    """In a cluster, the first checkpoint is stored before any lane starts."""
+    """Skipped changes are counted even if they are noticed before the collection's lane exists.
+
+    A cluster stores each collection's start position before it assigns an owner. Here mnc has moved
+    to another NATS stream, and finds at that step that the old position has left the oplog.
+    """
     servers = _Servers()
     async with servers.connector("orders"):
         pass
@@ -107,7 +114,11 @@ async def test_a_newly_watched_collection_starts_at_the_current_time():
 
 @virtual_time
 async def test_a_paused_collection_keeps_its_pending_changes_after_a_switch_of_streams():
-    """A collection found by a glob resumes from its own position, not discovery's later one."""
+    """A change made during a pause is published on resume, even if the NATS stream was changed.
+
+    Discovery finds the collection again for the new stream. The collection must start where it was
+    paused, and not at the later point that discovery has reached.
+    """
     servers = _Servers()
     async with servers.connector("*"):
         servers.source.write("orders")

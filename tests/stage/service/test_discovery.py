@@ -150,7 +150,11 @@ async def test_only_existing_collections_get_an_initial_snapshot():
 
 @virtual_time
 async def test_only_a_newly_created_collection_is_recorded_as_starting_empty():
-    """Existing and renamed collections have documents without events, so sinks need a snapshot."""
+    """A checkpoint records whether its collection was empty when mnc began to watch it.
+
+    If so, the stream has an event for every document. A collection that already existed, or was
+    renamed to a watched name, has documents that consumers can only get from a snapshot.
+    """
     world = _World()
     world.write("orders_existing")
     world.write("movies")
@@ -209,7 +213,11 @@ async def test_discovery_saves_its_position_periodically_while_it_finds_nothing(
 
 @virtual_time
 async def test_discovery_saves_its_position_at_shutdown():
-    """Otherwise a collection added at the next start would get changes from before shutdown."""
+    """A collection that discovery finds at the next start begins at discovery's saved position.
+
+    If that position were stale, a newly watched collection would get changes from before the
+    shutdown.
+    """
     world = _World()
     change = world.oplog.write("movies")
     await world.run_for(9, lambda: world.oplog.tick(seconds=2))
@@ -219,7 +227,11 @@ async def test_discovery_saves_its_position_at_shutdown():
 @pytest.mark.parametrize("has_neighbour", [False, True])
 @virtual_time
 async def test_discovery_resumes_from_the_markers_after_the_checkpoints_were_dropped(has_neighbour):
-    """The markers take precedence over a later checkpoint of a connector with another stream."""
+    """If discovery has lost its checkpoint, it resumes from the position in a collection's marker.
+
+    A collection that was created since then loses no event. Discovery ignores a later checkpoint
+    that a connector with another stream has stored in the same checkpoint collection.
+    """
     world = _World()
     world.oplog.tick(seconds=600)
     marker = Marker(
@@ -242,9 +254,10 @@ async def test_discovery_resumes_from_the_markers_after_the_checkpoints_were_dro
 @virtual_time
 @pytest.mark.slow
 async def test_checking_many_positions_after_a_switch_of_streams_takes_few_oplog_probes(lost):
-    """Each position may have left the oplog, but one probe per collection would be too slow.
+    """After a change of NATS stream, under 25 queries show which of 100 positions are in the oplog.
 
-    A probe takes up to half a second, and there may be thousands of collections.
+    One query per collection would be too slow: each takes up to half a second, and there may be
+    thousands of collections.
     """
     world, probes = _World(), []
     stood = {f"orders_{number}": world.oplog.write(f"orders_{number}") for number in range(100)}
@@ -334,7 +347,11 @@ async def test_discovery_stops_if_its_position_is_from_another_mongodb_cluster()
 
 @virtual_time
 async def test_discovery_writes_no_checkpoint_from_a_marker_with_a_future_timestamp():
-    """Such a marker suggests a wrong MONGO_URI, and the checkpoint would remain after the fix."""
+    """A marker whose position is ahead of MongoDB's clock suggests that MONGO_URI is wrong.
+
+    Discovery reports the error. A checkpoint made from that marker would stay behind in the wrong
+    cluster after MONGO_URI is corrected.
+    """
     world = _World()
     world.write("orders_1")
     future = Position(token=ResumeToken.before(world.oplog.now.seconds + 3600))
@@ -491,7 +508,10 @@ async def test_discovery_applies_changed_globs_without_a_restart():
 
 @virtual_time
 async def test_discovery_resumes_where_its_change_stream_failed():
-    """The saved checkpoint is older and may be unusable, for example after a shard was removed."""
+    """After an error, discovery reopens its change stream at the position that it has in memory.
+
+    Its saved checkpoint is older and may be unusable, for example after a shard was removed.
+    """
     world = _World()
     async with run_and_cancelling(world.discovery.run, lambda: None):
         await trio.sleep(1)
@@ -506,7 +526,10 @@ async def test_discovery_resumes_where_its_change_stream_failed():
 
 @virtual_time
 async def test_a_stalled_discovery_is_not_ready(monkeypatch):
-    """A glob may have no collection yet, and then no other reader would notice the stall."""
+    """The readiness check fails if discovery's change stream stops responding.
+
+    If no collection matches the glob yet, there is no other change stream to reveal the stall.
+    """
     world = _World()
 
     async def cluster_time():

@@ -197,7 +197,10 @@ async def test_fifty_new_collections_start_when_mongodb_allows_only_five_change_
 async def test_the_first_of_many_collections_capture_while_the_others_are_still_starting(
     is_new, latency_s
 ):
-    """Some of 250 collections capture within a second. The rest join in groups and lose nothing."""
+    """Of 250 starting collections, the first ones are reading changes within a second.
+
+    The rest join the shared change stream in groups, and lose no event.
+    """
     names = [f"c{number}" for number in range(250)]
     world = World(latency=lambda: latency_s)
     if not is_new:

@@ -15,9 +15,10 @@ from mnc.service.freshness import stored_before_s
 
 @virtual_time
 async def test_the_freshness_timestamp_stops_at_the_oldest_unpublished_change():
-    """Sinks rely on all earlier changes being in the stream, however far the reader has got.
+    """`mnc` reports a "freshness" time to consumers, before which every change is in the stream.
 
-    There is no timestamp before MongoDB has responded, or while data loss is suspected.
+    A change that was read but not yet published holds that time back. No time is reported before
+    MongoDB has responded, or while the stream is suspected of having lost messages.
     """
     world = await make_world()
     lane, waiting, frontier = world.lane(), events(1, 5), ResumeToken("8265F0C0FF00000001")
@@ -36,7 +37,11 @@ async def test_the_freshness_timestamp_stops_at_the_oldest_unpublished_change():
 
 @virtual_time
 async def test_the_freshness_timestamp_passes_a_batch_only_after_nats_acknowledges_it():
-    """Otherwise a sink would report being up to date while it lacks the changes in flight."""
+    """`mnc` reports a "freshness" time to consumers, before which every change is in the stream.
+
+    If that time covered a batch in flight, a consumer would consider itself up to date while it
+    lacks those changes.
+    """
     world = await make_world()
     world.stream.publish_faults = Script(NEVER_STORED)
     lane, batch, frontier = world.lane(), events(1, 3), ResumeToken("8265F0C0FF00000001")

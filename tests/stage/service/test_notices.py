@@ -97,7 +97,10 @@ class _Instance:
 
 @virtual_time
 async def test_a_collection_that_keeps_failing_causes_one_stopped_notice(stream):
-    """Retries and new owners don't repeat the notice, and one `recovered` notice follows it."""
+    """Operators get one `stopped` message on the notice stream, and later one `recovered` message.
+
+    Neither the lane's retries nor a move to another instance repeats the message.
+    """
     async with trio.open_nursery() as nursery:
         first = _Instance(nursery, stream)
         await first.fail()
@@ -119,7 +122,7 @@ async def test_a_collection_that_keeps_failing_causes_one_stopped_notice(stream)
 
 @virtual_time
 async def test_a_failure_shorter_than_a_minute_causes_no_notice(stream):
-    """An election or a server restart needs no attention from an operator."""
+    """Operators aren't notified of brief failures, such as an election or a server restart."""
     async with trio.open_nursery() as nursery:
         instance = _Instance(nursery, stream)
         instance.lane.enter(Restarting(error=_AWAY, retry_at=trio.current_time() + 1))
@@ -135,7 +138,11 @@ async def test_a_failure_shorter_than_a_minute_causes_no_notice(stream):
 
 @virtual_time
 async def test_a_nats_outage_causes_no_notices_after_it_has_ended(stream):
-    """Notices can't be sent during the outage, and afterwards every collection would send one."""
+    """Operators aren't notified afterwards of lanes that failed only because NATS was down.
+
+    Notices are NATS messages, so none can be sent during the outage. Afterwards, every collection
+    would send one about a problem that is already over.
+    """
     async with trio.open_nursery() as nursery:
         instance = _Instance(nursery, stream)
         stream.connected_at = float("inf")
@@ -152,7 +159,10 @@ async def test_a_nats_outage_causes_no_notices_after_it_has_ended(stream):
 
 @virtual_time
 async def test_the_end_of_each_snapshot_or_rewind_causes_a_notice(stream):
-    """A notice is retried if NATS is unavailable. An aborted rewind's notice includes the error."""
+    """Operators are notified by a NATS message when a snapshot or `mnc rewind` ends.
+
+    The message is retried if NATS is unavailable. For an aborted rewind, it includes the error.
+    """
     async with trio.open_nursery() as nursery:
         lane = _Instance(nursery, stream).lane
         stream.fault = NatsUnavailableError("no leader")
@@ -186,7 +196,11 @@ async def test_a_position_that_is_about_to_leave_the_oplog_causes_one_notice(str
 
 @virtual_time
 async def test_the_owner_of_a_collection_corrects_stale_notices_from_a_former_owner(stream):
-    """A false alarm would otherwise stay, and a false recovery would hide an outage."""
+    """If a former owner sends operators an outdated status message, the owner sends the true one.
+
+    A late `stopped` notice would otherwise remain as a false alarm, and a late `recovered` notice
+    would hide an outage.
+    """
     async with trio.open_nursery() as nursery:
         owner = _Instance(nursery, stream)
         await trio.sleep(200)
@@ -202,7 +216,10 @@ async def test_the_owner_of_a_collection_corrects_stale_notices_from_a_former_ow
 
 @virtual_time
 async def test_healthy_collections_are_not_polled_for_errors_to_announce(stream, monkeypatch):
-    """Polling would be expensive, because an instance may own tens of thousands of collections."""
+    """The task that notifies operators of failures doesn't periodically check healthy collections.
+
+    That would be expensive, because an instance may own tens of thousands of collections.
+    """
     async with trio.open_nursery() as nursery:
         _Instance(nursery, stream)
         await trio.sleep(200)
@@ -226,7 +243,10 @@ async def test_healthy_collections_are_not_polled_for_errors_to_announce(stream,
 )
 @virtual_time
 async def test_an_incident_after_a_long_healthy_period_causes_a_notice(stream, happen, told):
-    """Healthy collections aren't polled, so a failure or finished snapshot must trigger a check."""
+    """A failure or a finished snapshot wakes up the task that notifies operators.
+
+    That task doesn't poll healthy collections, so it would otherwise miss the incident.
+    """
     async with trio.open_nursery() as nursery:
         instance = _Instance(nursery, stream)
         await trio.sleep(1000)

@@ -125,7 +125,11 @@ async def test_a_change_stream_that_hangs_while_reopening_makes_the_instance_unr
 
 @virtual_time
 async def test_a_stall_is_reported_sooner_if_the_replica_set_has_lost_its_majority(holding):
-    """The primary confirms the cause, so there is no need to wait for the usual stall timeout."""
+    """A silent change stream makes the instance unready early if MongoDB reports a lost majority.
+
+    Change streams return only majority-committed writes, so the stall is certain, and there is no
+    need to wait for the usual timeout.
+    """
     world = World()
     async with _watched(world, "users") as (process, mongo):
         world.write("users")
@@ -193,7 +197,10 @@ async def test_an_instance_stays_ready_while_it_catches_up_on_a_backlog():
 
 @virtual_time
 async def test_backpressure_counts_as_a_stall_only_if_nats_acknowledges_nothing(monkeypatch):
-    """On a slow link to NATS, a healthy reader may not read from MongoDB for minutes."""
+    """An instance stays ready while slow publishing keeps it from reading MongoDB for minutes.
+
+    The instance becomes unready only when NATS stops acknowledging batches altogether.
+    """
     world = World()
     async with _watched(world, "users", budget_bytes=20_000) as (process, _):
         publish, is_stuck = world.stream.publish, False
@@ -263,7 +270,10 @@ async def test_a_rewind_is_reported_as_stalled_only_when_it_stops_advancing(hold
 
 @virtual_time
 async def test_an_idle_collection_resumes_where_its_change_stream_failed():
-    """The saved checkpoint is older and may be unusable, for example after a shard was removed."""
+    """After an error, the change stream is reopened at the position that the lane has in memory.
+
+    The saved checkpoint is older and may be unusable, for example after a shard was removed.
+    """
     world = World()
     async with Process(world, "users") as process:
         await trio.sleep(35)

@@ -204,7 +204,10 @@ async def test_a_dropped_collection_that_a_glob_matched_is_cleaned_up(ending):
 @pytest.mark.parametrize("restarts", [False, True])
 @virtual_time
 async def test_a_recreated_collection_is_published_from_its_first_document(has_expired, restarts):
-    """Nothing is lost even if the last event of the dropped collection has left the oplog."""
+    """A collection is dropped, mnc deletes its checkpoint, and the name is later used again.
+
+    No new event is lost, even if the last event of the dropped collection has left the oplog.
+    """
     servers = _Servers()
     async with servers.instance():
         await trio.sleep(1)
@@ -248,7 +251,7 @@ async def test_a_collection_that_was_dropped_before_a_restart_is_cleaned_up():
 
 @virtual_time
 async def test_the_memory_of_a_dropped_collection_is_freed():
-    """After the cleanup, the object that holds the lane's state is garbage collected."""
+    """Once mnc has removed a dropped collection's lane, the lane's state is garbage collected."""
     servers = _Servers()
     async with servers.instance() as instance:
         await trio.sleep(1)
@@ -261,9 +264,10 @@ async def test_the_memory_of_a_dropped_collection_is_freed():
 
 @virtual_time
 async def test_a_dropped_collection_keeps_its_lane_without_the_privilege_to_delete_checkpoints():
-    """A cleanup would leave a stale checkpoint, from which an earlier version of mnc would resume.
+    """`mnc` removes a dropped collection's lane only if MongoDB lets it delete the checkpoint too.
 
-    A warning names the missing privilege.
+    Otherwise a stale checkpoint would remain, from which an earlier version of mnc would resume
+    after a downgrade. A warning names the missing privilege.
     """
 
     def refuse(_):
@@ -283,7 +287,11 @@ async def test_a_dropped_collection_keeps_its_lane_without_the_privilege_to_dele
 
 @virtual_time
 async def test_a_collection_that_is_recreated_right_after_its_drop_keeps_its_lane():
-    """Discovery has already skipped the new events, so it would not find the collection again."""
+    """`mnc` doesn't remove the lane of a dropped collection that already exists again.
+
+    Discovery ignores inserts into collections that it knows, so it has passed the insert that
+    recreated this one. If the lane were removed, discovery wouldn't find the collection again.
+    """
     servers = _Servers()
     async with servers.instance() as instance:
         await trio.sleep(1)
@@ -307,7 +315,7 @@ async def test_a_collection_that_is_dropped_before_discovery_finds_it_is_still_p
 
 @virtual_time
 async def test_a_dropped_collection_keeps_its_lane_until_all_its_events_are_published():
-    """NATS rejects the events for a minute, and the cleanup waits until they are stored."""
+    """NATS rejects the events for a minute, and mnc removes the lane only after they are stored."""
     servers = _Servers()
     async with servers.instance() as instance:
         await trio.sleep(1)
@@ -326,7 +334,11 @@ async def test_a_dropped_collection_keeps_its_lane_until_all_its_events_are_publ
 async def test_events_lost_by_the_stream_are_republished_before_a_dropped_collection_is_cleaned_up(
     loses,
 ):
-    """The stream is restored from a backup, while the checkpoint shows the events as published."""
+    """`mnc` removes a dropped collection's lane only if the stream really has its last events.
+
+    Here the checkpoint shows the events as published, but the stream was then restored from an
+    older backup.
+    """
     servers = _Servers()
     async with servers.instance() as instance:
         await trio.sleep(1)
@@ -350,7 +362,11 @@ async def test_events_lost_by_the_stream_are_republished_before_a_dropped_collec
 @pytest.mark.parametrize("remove", [FakeStream.purge, FakeStream.evict])
 @virtual_time
 async def test_purged_or_evicted_messages_do_not_delay_the_cleanup_of_a_dropped_collection(remove):
-    """Such messages are never republished, so waiting for them would keep the lane forever."""
+    """A dropped collection's lane is removed even if a purge or retention deleted its messages.
+
+    mnc normally first confirms that the stream has the last events. Purged or evicted messages are
+    never republished, so waiting for them would keep the lane forever.
+    """
     servers = _Servers()
     async with servers.instance() as instance:
         await trio.sleep(1)
@@ -363,7 +379,11 @@ async def test_purged_or_evicted_messages_do_not_delay_the_cleanup_of_a_dropped_
 
 @virtual_time
 async def test_a_collection_that_is_recreated_and_dropped_again_during_its_cleanup_loses_nothing():
-    """The checks before the cleanup have only covered the events up to the first drop."""
+    """Before mnc removes a dropped collection's lane, it checks that all events are published.
+
+    During that check, the collection is recreated, written to and dropped again. The check covered
+    only the first drop, so the lane must stay until the new events are published too.
+    """
     servers, checks = _Servers(), count()
 
     async def empty_bucket(*_):
@@ -386,7 +406,11 @@ async def test_a_collection_that_is_recreated_and_dropped_again_during_its_clean
 
 @virtual_time
 async def test_cleaning_up_one_collection_keeps_another_checkpoint_that_discovery_has_not_seen():
-    """Such a checkpoint appears when a lane rewrites it after the checkpoints were dropped."""
+    """Deleting one dropped collection's checkpoint must not invalidate that of another collection.
+
+    The other checkpoint was written after discovery started, as when a lane restores it after a
+    drop of the checkpoint collection. Its unpublished events must still be published.
+    """
     servers = _Servers()
     begun = Position(token=await servers.source.current_token())
     servers.source.insert("tenant_2", 3)
@@ -402,9 +426,11 @@ async def test_cleaning_up_one_collection_keeps_another_checkpoint_that_discover
 
 @virtual_time
 async def test_a_second_dropped_collection_is_not_cleaned_up_until_discovery_has_advanced():
-    """Each cleanup is recorded with discovery's position, which must therefore be unique.
+    """While discovery's change stream is stalled, mnc removes only one of two dropped collections.
 
-    Otherwise a stale leader could confuse two records, and miss a recreated collection.
+    Each removal of lanes and checkpoints is recorded in MongoDB, identified by discovery's
+    position. If two records had the same position, a former leader could confuse them and miss a
+    recreated collection.
     """
     servers, filled = _Servers(), {"tenant_1", "tenant_2"}
 
@@ -443,9 +469,10 @@ async def _may_release(*, marker, before):
 
 @virtual_time
 async def test_a_dropped_collection_is_not_cleaned_up_until_discovery_has_passed_its_last_event():
-    """Otherwise discovery would find the collection again, and could publish duplicates.
+    """A dropped collection keeps its checkpoint while discovery still has its events to read.
 
-    A stream with work-queue retention keeps no marker that would prevent them.
+    Otherwise discovery would take those events for a new collection, and they could be published
+    again. A stream with work-queue retention keeps no marker that would prevent that.
     """
     marker = Marker(position=Position(token=token(5)))
     assert not await _may_release(marker=marker, before=4)
@@ -454,14 +481,21 @@ async def test_a_dropped_collection_is_not_cleaned_up_until_discovery_has_passed
 
 @virtual_time
 async def test_a_dropped_collection_is_not_cleaned_up_while_its_marker_records_a_pause():
-    """After a database drop, only the marker records the pause until the lane starts again."""
+    """`mnc` keeps the lane and marker of a dropped collection if the marker shows it as paused.
+
+    Dropping the database also deletes the checkpoint with the pause request, so removing the marker
+    would lose the pause.
+    """
     marker = Marker(position=Position(token=token(5)), is_paused=True)
     assert not await _may_release(marker=marker, before=6)
 
 
 @virtual_time
 async def test_a_paused_and_dropped_collection_is_cleaned_up_only_after_it_is_resumed():
-    """The pause must survive the drop, so that it also applies if the collection is recreated."""
+    """`mnc` keeps the lane and checkpoint of a dropped collection for as long as it is paused.
+
+    The pause must survive the drop, so that it also applies if the collection is recreated.
+    """
     servers, namespace = _Servers(), ns("tenant_1")
     async with servers.instance() as instance:
         await trio.sleep(1)
@@ -476,7 +510,11 @@ async def test_a_paused_and_dropped_collection_is_cleaned_up_only_after_it_is_re
 
 @virtual_time
 async def test_a_pause_requested_during_the_cleanup_of_a_dropped_collection_is_not_lost():
-    """The request arrives just after the collection's lane was removed."""
+    """`mnc pause` takes effect even while mnc is removing the state of a dropped collection.
+
+    The request is written to the checkpoint just after the lane was removed, when the checkpoint is
+    about to be deleted too.
+    """
     servers, namespace = _Servers(), ns("tenant_1")
     async with servers.instance() as instance:
         await trio.sleep(1)
@@ -494,7 +532,11 @@ async def test_a_pause_requested_during_the_cleanup_of_a_dropped_collection_is_n
 async def test_a_dropped_collection_can_be_paused_after_its_checkpoint_was_deleted(
     has_expired, recreates_after_s
 ):
-    """A nightly job drops a collection, pauses it, loads it again, and resumes it."""
+    """`mnc pause` works after mnc has removed a dropped collection's lane and checkpoint.
+
+    For example, a nightly job drops a collection, pauses it, loads it again, and resumes it. The
+    new documents are published only after the resume.
+    """
     servers, namespace = _Servers(), ns("tenant_1")
     async with servers.instance():
         await trio.sleep(1)
@@ -518,7 +560,11 @@ async def test_a_dropped_collection_can_be_paused_after_its_checkpoint_was_delet
 @pytest.mark.parametrize("command", ["resume", "snapshot", "cancel"])
 @virtual_time
 async def test_a_command_for_a_dropped_collection_restores_its_lane_only_temporarily(command):
-    """The command completes within seconds, without duplicates, and the cleanup then runs again."""
+    """A resume, snapshot or cancel request brings back the removed lane of a dropped collection.
+
+    The lane handles the request within seconds and publishes no duplicates. mnc then removes the
+    lane and its checkpoint again.
+    """
     servers, namespace = _Servers(), ns("tenant_1")
     async with servers.instance() as instance:
         await trio.sleep(1)
@@ -538,7 +584,10 @@ async def test_a_command_for_a_dropped_collection_restores_its_lane_only_tempora
 
 @virtual_time
 async def test_pausing_an_unknown_collection_is_rejected_and_creates_no_checkpoint():
-    """No lane would read such a checkpoint, so the command would wait forever."""
+    """`mnc pause` stores its request in the checkpoint, and waits for the lane to confirm it.
+
+    A collection that mnc doesn't know has no lane, so `mnc pause` would wait forever.
+    """
     servers = _Servers()
     async with servers.instance():
         await trio.sleep(1)
@@ -551,9 +600,10 @@ async def test_pausing_an_unknown_collection_is_rejected_and_creates_no_checkpoi
 
 @virtual_time
 async def test_a_cleaned_up_collection_counts_as_published_up_to_the_position_of_discovery():
-    """A dropped collection loses its checkpoint, so commands like `mnc verify` need a fallback.
+    """`mnc verify` needs to know how far a collection is published, even without a checkpoint.
 
-    This doesn't apply to a collection that still exists.
+    mnc deletes a dropped collection's checkpoint. Discovery would notice any new event under that
+    name, so its position serves instead. This doesn't apply to a collection that still exists.
     """
     servers = _Servers()
     async with servers.instance():
@@ -569,9 +619,10 @@ async def test_a_cleaned_up_collection_counts_as_published_up_to_the_position_of
 
 @virtual_time
 async def test_a_dropped_collection_cannot_be_paused_after_an_older_mnc_has_run():
-    """Versions up to `522cdc0` advance discovery without updating its record of cleanups.
+    """`mnc pause` is rejected if it can't safely recreate a dropped collection's checkpoint.
 
-    The deleted checkpoint can't be restored from an outdated record, so the command is rejected.
+    The position for that checkpoint comes from discovery's record of removed collections. Versions
+    up to commit `522cdc0` don't update the record, so it is outdated after one has run.
     """
     servers = _Servers()
     async with servers.instance():
@@ -585,7 +636,10 @@ async def test_a_dropped_collection_cannot_be_paused_after_an_older_mnc_has_run(
 
 @virtual_time
 async def test_a_dropped_collection_can_be_paused_and_resumed_after_its_drop_has_left_the_oplog():
-    """The command must restore the deleted checkpoint at a position that is still in the oplog."""
+    """`mnc pause` recreates the checkpoint that mnc deleted after the collection was dropped.
+
+    The new checkpoint needs a recent position, because the lane couldn't resume from the drop.
+    """
     servers, namespace = _Servers(), ns("tenant_1")
     async with servers.instance():
         await trio.sleep(1)
@@ -605,7 +659,11 @@ async def test_a_dropped_collection_can_be_paused_and_resumed_after_its_drop_has
 
 @virtual_time
 async def test_a_slow_command_does_not_overwrite_the_checkpoint_of_a_recreated_collection():
-    """`mnc pause` finds no checkpoint, and the collection is recreated before it can write one."""
+    """`mnc pause` finds no checkpoint for a dropped collection, and is about to create one.
+
+    Meanwhile, the collection is recreated and gets a new checkpoint. The delayed write of `mnc
+    pause` must not reset that checkpoint's position.
+    """
     servers, namespace = _Servers(), ns("tenant_1")
     documents = servers.documents
 
@@ -633,7 +691,11 @@ async def test_a_slow_command_does_not_overwrite_the_checkpoint_of_a_recreated_c
 
 @virtual_time
 async def test_a_dropped_collection_is_not_republished_after_all_checkpoints_are_lost():
-    """Discovery then resumes from the markers, and must pick up only the events since the drop."""
+    """A recreated collection's old events aren't repeated, even with no checkpoint or marker left.
+
+    mnc removed both after the drop, and a database drop then deletes discovery's checkpoint too.
+    Discovery resumes from the stream's remaining markers, and must pick up only the new insert.
+    """
     servers = _Servers()
     async with servers.instance():
         await trio.sleep(1)
@@ -649,7 +711,11 @@ async def test_a_dropped_collection_is_not_republished_after_all_checkpoints_are
 
 @virtual_time
 async def test_a_collection_found_by_an_older_mnc_during_a_rollback_is_published_after_upgrading():
-    """A cleanup that was recorded before the rollback must not invalidate the new checkpoint."""
+    """A checkpoint that an older mnc created during a downgrade is still valid after the upgrade.
+
+    When mnc removes a dropped collection, it records which checkpoints remain valid. The older
+    version doesn't update that record, so its new checkpoint could be mistaken for a leftover.
+    """
     servers = _Servers()
     async with servers.instance():
         await trio.sleep(1)
@@ -669,7 +735,11 @@ async def test_a_collection_found_by_an_older_mnc_during_a_rollback_is_published
 
 @virtual_time
 async def test_a_stale_owner_publishes_no_duplicates_after_a_dropped_collection_was_cleaned_up():
-    """The owner's delayed first write expects no marker, which is true again after the cleanup."""
+    """A frozen owner wakes up after another instance has published its collection up to a drop.
+
+    Its delayed first write expects the collection to have no marker. mnc removed the marker after
+    the drop, so that fence passes, but the events must still not be published again.
+    """
     servers, wakes_up = _Servers(), trio.Event()
 
     class StallingStream:
@@ -763,7 +833,11 @@ _PARTS = 3
 def test_the_cleanup_of_a_dropped_collection_survives_a_crash_or_stall_at_any_step(
     is_killed, recreates, first, stride, part
 ):
-    """Each change is stored once, even if a stale instance wakes up with no marker to fence it."""
+    """An instance crashes or freezes while it removes a dropped collection's marker and checkpoint.
+
+    Another instance takes over. Each change is stored once, even if the frozen instance wakes up
+    when there is no marker left to fence it.
+    """
     outcomes = []
 
     async def play(steps):

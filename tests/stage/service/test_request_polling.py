@@ -66,7 +66,10 @@ class _Connector:
 
 @virtual_time
 async def test_polling_for_operator_requests_does_not_scan_all_checkpoints_each_time():
-    """Scanning 20,000 checkpoints every three seconds would put a steady load on the primary."""
+    """Instances poll for requests such as `mnc pause` without reading every checkpoint.
+
+    Scanning 20,000 checkpoints every three seconds would put a steady load on the primary.
+    """
     async with _Connector(_MANY).running() as it:
         before = it.documents.examined
         await trio.sleep(60)
@@ -75,7 +78,11 @@ async def test_polling_for_operator_requests_does_not_scan_all_checkpoints_each_
 
 @virtual_time
 async def test_the_periodic_work_of_the_supervisor_skips_idle_collections(monkeypatch):
-    """Neither applying requests nor reporting the readers' progress touches an idle collection."""
+    """The supervisor, which manages an instance's lanes, does no periodic work per idle lane.
+
+    Neither applying requests such as `mnc pause` nor collecting the progress of the change streams
+    accesses an idle collection's state.
+    """
     async with _Connector(0).running() as it:
         visits = []
         with monkeypatch.context() as patch:
@@ -88,7 +95,11 @@ async def test_the_periodic_work_of_the_supervisor_skips_idle_collections(monkey
 
 @virtual_time
 async def test_pause_and_resume_take_effect_at_the_next_poll():
-    """Commands don't wait for a periodic scan, which is rare when there are many checkpoints."""
+    """`mnc pause` and `mnc resume` take effect within seconds, even with many collections.
+
+    Both update one document that the instances poll, so they don't have to wait for the infrequent
+    scan of all checkpoints.
+    """
     async with _Connector(_MANY).running() as it:
         await it.requests.pause(NAMESPACE)
         await trio.sleep(_POLL_S)
@@ -119,7 +130,11 @@ async def test_a_pause_written_directly_to_a_checkpoint_is_found_by_the_periodic
 
 @virtual_time
 async def test_a_pause_that_a_starting_lane_finds_before_the_poller_stays_in_force():
-    """Otherwise the lane would restart at each poll, and the instance wouldn't stay ready."""
+    """A lane that reads a pause from its checkpoint at startup stays paused.
+
+    The background task that polls for requests hasn't seen this pause yet. If that counted as a
+    resume, the lane would restart at each poll, and the instance wouldn't stay ready.
+    """
     async with _Connector(_MANY).running() as it:
         it.edit({"$set": {PAUSED: new_pause()}})
         it.process.supervisor.assign({})
@@ -134,7 +149,11 @@ async def test_a_pause_that_a_starting_lane_finds_before_the_poller_stays_in_for
 
 @virtual_time
 async def test_a_pause_takes_effect_promptly_without_the_document_that_signals_new_requests():
-    """After the checkpoint collection is dropped, that document is missing until a lane starts."""
+    """`mnc pause` notifies instances through one document that they poll, which may be missing.
+
+    That is the case after the checkpoint collection is dropped, until a lane starts. The pause
+    still takes effect at the next poll.
+    """
     async with _Connector(_MANY).running() as it:
         it.documents.delete_one({"_id": STORE_KEY})
         await it.requests.pause(NAMESPACE)
@@ -144,7 +163,10 @@ async def test_a_pause_takes_effect_promptly_without_the_document_that_signals_n
 
 @virtual_time
 async def test_a_failed_scan_for_a_new_request_is_retried_at_the_next_poll(monkeypatch):
-    """Otherwise `mnc pause` would have to wait for the next periodic scan of all checkpoints."""
+    """When notified of a request, an instance searches the checkpoints. Here that query fails.
+
+    Without a prompt retry, `mnc pause` would have to wait for the infrequent periodic scan.
+    """
 
     def fail():
         raise AutoReconnect
@@ -161,7 +183,10 @@ async def test_a_failed_scan_for_a_new_request_is_retried_at_the_next_poll(monke
 
 @virtual_time
 async def test_a_command_succeeds_even_if_it_fails_to_notify_the_instances():
-    """The request is already stored in the checkpoint, where the next periodic scan finds it."""
+    """`mnc pause` stores its request in the checkpoint, and then notifies the instances.
+
+    If only the notification fails, their next periodic scan of all checkpoints finds the request.
+    """
     async with _Connector(_MANY).running() as it:
         faults = iter([None, AutoReconnect()])
         it.documents.faults = lambda: next(faults, None)

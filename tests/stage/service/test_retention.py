@@ -17,7 +17,10 @@ async def _publish(world, count):
 
 @virtual_time
 async def test_an_evicted_marker_causes_no_duplicates_even_while_checkpoint_writes_fail():
-    """The process remembers the last acknowledged position, and saves it before continuing."""
+    """Retention removes the marker while the checkpoint is outdated and can't be written.
+
+    The process remembers the last acknowledged position, and saves it before it continues.
+    """
     world = World(duplicate_window_s=0)
     async with Process(world, "users"):
         await trio.sleep(5)
@@ -34,7 +37,11 @@ async def test_an_evicted_marker_causes_no_duplicates_even_while_checkpoint_writ
 
 @virtual_time
 async def test_immediate_eviction_of_a_marker_is_not_mistaken_for_a_restored_backup():
-    """Retention removes the messages within a second of the last event, and none is republished."""
+    """Events that retention removes within a second of their publication aren't published again.
+
+    A missing marker can also mean that the stream was restored from a backup, in which case mnc
+    would republish the missing events.
+    """
     world = World(duplicate_window_s=0)
     async with Process(world, "users"):
         await trio.sleep(5)
@@ -48,7 +55,11 @@ async def test_immediate_eviction_of_a_marker_is_not_mistaken_for_a_restored_bac
 
 @virtual_time
 async def test_events_of_a_partly_stored_batch_are_not_republished_after_they_expire():
-    """A full stream has stored the first events of a batch, but had no room for its marker."""
+    """A full stream has stored the first events of a batch, but had no room for its marker.
+
+    Those events later expire, so the stream has no trace of them. The lane must still continue
+    after them.
+    """
     world = World(duplicate_window_s=0)
     async with Process(world, "users"):
         await trio.sleep(5)
@@ -66,7 +77,11 @@ async def test_events_of_a_partly_stored_batch_are_not_republished_after_they_ex
 
 @virtual_time
 async def test_a_crash_after_a_partly_stored_batch_causes_no_duplicates_when_its_events_expire():
-    """The full stream has no room for a marker, so the next process checkpoints those events."""
+    """`mnc` crashes after a full stream has stored the first events of a batch, but not its marker.
+
+    The next process finds those events and records them in the checkpoint, so it doesn't publish
+    them again after they expire.
+    """
     world = World(duplicate_window_s=0)
     async with run_and_cancelling(Process(world, "users").run):
         await trio.sleep(5)

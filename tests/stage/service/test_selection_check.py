@@ -49,7 +49,11 @@ async def _checking(watched, owned):
 @pytest.mark.parametrize(("count", "noticed_s"), [(2, 6), (5000, 16)])
 @virtual_time
 async def test_the_check_for_views_runs_less_often_with_many_watched_collections(count, noticed_s):
-    """Listing many collections costs CPU. Once a view is reported, a fix is noticed promptly."""
+    """A periodic check reports a watched name that is a MongoDB view, which has no change stream.
+
+    Listing 5,000 collections costs CPU, so the check then runs every 15 seconds instead of every 5.
+    Once a view is reported, a fix is noticed promptly.
+    """
     names = [f"c{number}" for number in range(count)]
     async with _checking(names, names) as (mongo, check):
         await trio.sleep(60)
@@ -64,7 +68,10 @@ async def test_the_check_for_views_runs_less_often_with_many_watched_collections
 
 @virtual_time
 async def test_the_check_for_views_skips_databases_that_a_glob_selects():
-    """Globs never match views, and listing one database per customer would be expensive."""
+    """With `tenant*.users`, mnc doesn't list each database to warn about watched MongoDB views.
+
+    Globs never match views, and listing one database per customer would be expensive.
+    """
     owned = [f"tenant{number}.users" for number in range(100)]
     async with _checking(["tenant*.users"], owned) as (mongo, _):
         await trio.sleep(60)

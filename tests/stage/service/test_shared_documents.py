@@ -66,7 +66,12 @@ async def _wait(source, seconds):
 async def test_connectors_that_conflict_in_a_shared_checkpoint_collection_both_report_it(
     created, first, second, is_shared
 ):
-    """Otherwise operators couldn't see why a command has no effect or why leaders keep changing."""
+    """Two separate deployments that use the same documents in MongoDB each report a problem.
+
+    For example, both have a stream `cs` on different NATS servers, and so share checkpoints.
+    Without the report, operators couldn't see why `mnc pause` has no effect or why leaders keep
+    changing.
+    """
     source = FakeSource()
     documents = FakeCheckpointCollection(source)
     with capture_logs() as logs:
@@ -83,7 +88,11 @@ async def test_connectors_that_conflict_in_a_shared_checkpoint_collection_both_r
 
 @virtual_time
 async def test_a_restored_stream_is_not_mistaken_for_a_second_connector():
-    """A restore changes the stream's creation time, which is also how connectors are told apart."""
+    """Restoring the stream from a backup causes no warning that two connectors share checkpoints.
+
+    Each connector writes a heartbeat to MongoDB, identified by its stream's creation time. A
+    restore changes that time and so leaves a second heartbeat, but nothing updates the old one.
+    """
     source = FakeSource()
     documents = FakeCheckpointCollection(source)
     async with _connector(documents, "9:00"):
@@ -96,7 +105,11 @@ async def test_a_restored_stream_is_not_mistaken_for_a_second_connector():
 
 @virtual_time
 async def test_a_rolling_restart_with_other_globs_is_not_reported_as_a_conflict():
-    """The old and the new instance briefly run together, until the new one is ready."""
+    """Old and new instances that overlap for 25 seconds aren't mistaken for two connectors.
+
+    mnc warns if two connectors keep using one stream with different globs, because they would share
+    discovery's checkpoint.
+    """
     source = FakeSource()
     documents = FakeCheckpointCollection(source)
     with capture_logs() as logs:
@@ -125,7 +138,11 @@ async def _inherit(documents, *, is_paused):
 async def test_a_pause_inherited_from_another_connector_is_reported_until_confirmed_or_resumed(
     decide,
 ):
-    """Otherwise a second connector with default names would look ready but publish nothing."""
+    """A new connector reports that it copied a pause from another running connector's checkpoint.
+
+    This happens if both use one checkpoint collection with different streams. The new connector
+    would otherwise look ready but publish nothing. `mnc pause` or `mnc resume` clears the report.
+    """
     source = FakeSource()
     documents = FakeCheckpointCollection(source)
     async with _connector(documents, "9:00") as first:
@@ -160,7 +177,11 @@ _CLUSTER = Usage(["users"], "connector")
 async def test_a_switch_of_streams_is_not_reported_as_a_conflict_between_connectors(
     is_paused, old, old_s, new
 ):
-    """Heartbeats for the old stream may continue during a rollout, or for other collections."""
+    """Moving a collection to another NATS stream causes no warning about a second connector.
+
+    mnc detects other connectors by their heartbeats in MongoDB. Heartbeats for the old stream may
+    legitimately continue during a rollout, or for other collections.
+    """
     source = FakeSource()
     documents = FakeCheckpointCollection(source)
     await _inherit(documents, is_paused=is_paused)
@@ -174,7 +195,11 @@ async def test_a_switch_of_streams_is_not_reported_as_a_conflict_between_connect
 
 @virtual_time
 async def test_heartbeats_do_not_scan_all_checkpoints_each_time(monkeypatch):
-    """The search for pauses inherited from a second connector must not run at every heartbeat."""
+    """Two connectors that share a checkpoint collection don't scan it at every heartbeat.
+
+    Connectors detect each other through heartbeats in MongoDB. A connector then searches the
+    checkpoints for pauses that it copied from the other one, but only occasionally.
+    """
     monkeypatch.setattr(paced_search, "_FEW_DOCUMENTS", 10)
     monkeypatch.setattr(paced_search, "_SCANNED_PER_S", 1)
     source = FakeSource()

@@ -79,7 +79,10 @@ async def test_a_restarting_lane_still_reports_the_error_that_stopped_it():
 async def test_an_outage_during_startup_makes_the_waiting_lanes_back_off_without_querying_mongodb(
     failing,
 ):
-    """Only a few of 100 lanes try the unavailable server. Lanes that have started keep running."""
+    """If MongoDB fails while 100 lanes are starting, only a few of them run into the error.
+
+    The lanes that are still queued back off without trying. Lanes that have started keep running.
+    """
     names = [f"c{number}" for number in range(100)]
     world = World()
     loads, load = 0, world.store.load_with_requests
@@ -203,7 +206,11 @@ async def test_an_unreadable_event_stops_only_its_own_collection(others):
 
 @virtual_time
 async def test_healthy_collections_merge_their_change_streams_without_waiting_for_a_failing_one():
-    """The failing collection's change stream hangs on an oversized event."""
+    """After a shared change stream fails, each collection retries on a change stream of its own.
+
+    The two healthy collections then share one again, while the third still hangs on an oversized
+    event.
+    """
     world = World()
     async with Process(world, *_NAMES) as process:
         await trio.sleep(10)
@@ -448,7 +455,11 @@ async def test_a_replaced_owner_stops_publishing():
 async def test_starting_lanes_reopen_the_shared_change_stream_less_often_if_there_is_a_backlog(
     backlog, openings
 ):
-    """Lanes normally join in groups to start sooner, but each group would reread the backlog."""
+    """Starting 1,000 lanes opens their change stream three times, but only twice with a backlog.
+
+    Lanes join in groups so that the first can start sooner, and each group reopens the change
+    stream. Every reopening rereads the backlog, so a backlog calls for fewer groups.
+    """
     world, names = World(latency=lambda: 0.02), [f"c{number}" for number in range(1000)]
     async with Process(world, *names):
         await trio.sleep(30)

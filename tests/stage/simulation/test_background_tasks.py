@@ -27,7 +27,10 @@ async def test_the_status_of_each_instance_lists_the_stream_and_all_collections(
 
 @virtual_time
 async def test_the_instances_of_a_cluster_share_one_heartbeat_record():
-    """Heartbeats in the checkpoint collection identify a connector, not each of its instances."""
+    """A cluster writes one heartbeat to MongoDB, and not one for each instance.
+
+    The heartbeats serve to detect separate connectors that use the same checkpoint collection.
+    """
     async with running_cluster(Setup()) as world:
         heartbeats = await MongoHeartbeats(world.checkpoints, collection="").read()
         assert [it.stream for it in heartbeats] == ["cs"]
@@ -59,7 +62,11 @@ async def test_a_stopped_collection_causes_one_notice_in_the_whole_cluster():
 @pytest.mark.slow
 @virtual_time
 async def test_the_marker_that_records_the_cleanup_of_dropped_collections_is_rewritten_regularly():
-    """Otherwise the marker would become older than the stream's maximum age."""
+    """A special marker records up to which position mnc has removed dropped collections' state.
+
+    That marker keeps them from being republished if the checkpoints are lost, so it must be
+    rewritten before the stream's `max_age` removes it.
+    """
     async with running_cluster(Setup(max_age_s=60)) as world:
         await play_on(world, [Write("tenant_0"), Sleep(2), Drop("tenant_0"), Sleep(70)])
         marker = world.stream.last("cs_position.%24released%2Etest")
@@ -81,7 +88,10 @@ async def test_a_stalled_discovery_makes_the_leader_unready():
 async def test_the_task_that_cleans_up_large_payloads_is_restarted_after_an_unexpected_error(
     monkeypatch,
 ):
-    """The first cleanup raises an exception and is retried, while the cluster stays healthy."""
+    """A background task deletes the payloads of expired oversized events from the object store.
+
+    Its first run raises an exception and is retried, while the cluster stays healthy.
+    """
     sweeps = []
 
     async def sweep(store):

@@ -111,7 +111,11 @@ def test_a_simulated_cluster_keeps_its_invariants_in_known_race_conditions(setup
 
 @virtual_time
 async def test_a_frozen_instance_gives_up_its_collection_only_after_it_wakes_up():
-    """The simulated freeze must suspend every task, so that a collection briefly has two owners."""
+    """This checks the simulator itself: freezing an instance must suspend all of its tasks.
+
+    The frozen instance still considers itself the owner after another has taken over, so the
+    collection has two owners until the freeze ends.
+    """
     async with running_cluster(Setup()) as world:
         (frozen,) = world.owners_of("busy_0")
         world.freezer.freeze(frozen)

@@ -136,9 +136,10 @@ async def _verify(cluster, state, *, twins=(), before_read=lambda: None):
 
 @virtual_time
 async def test_verify_waits_for_an_idle_shard_once_and_not_per_document(state):
-    """An idle shard delays every change stream by ten seconds.
+    """`mnc verify` waits for the change stream to catch up once, for all apparent mismatches.
 
-    Documents that change during the wait are compared again, and aren't reported as different.
+    With an idle shard, each such wait takes ten seconds. Documents that change during the wait are
+    compared again, and aren't reported as different.
     """
     cluster = _QuietCluster()
     lost, busy = range(500), range(500, 900)
@@ -187,7 +188,10 @@ async def test_verify_finishes_even_if_inserts_outpace_it(state):
 
 @virtual_time
 async def test_documents_whose_messages_expired_are_counted_and_the_rest_compared(state):
-    """A new document whose message isn't published yet doesn't count as expired."""
+    """`mnc verify` can't compare a document whose messages retention has removed from the stream.
+
+    Such documents are counted as expired, but a new document that isn't published yet is not.
+    """
     cluster = _QuietCluster()
     cluster.insert("users", 10)
     cluster.publish()
@@ -202,7 +206,11 @@ async def test_documents_whose_messages_expired_are_counted_and_the_rest_compare
 
 @virtual_time
 async def test_a_document_whose_events_expire_during_verify_is_reported_as_unknown(state):
-    """A slow `mnc verify` has read only the older message, which must not count as a mismatch."""
+    """`mnc verify` reports no mismatch if a document's latest message expired before it was read.
+
+    The document changes during a slow run, so `mnc verify` has seen only an older message and can't
+    decide whether the stream matched MongoDB.
+    """
     cluster = _QuietCluster()
     cluster.insert("users", 3)
     cluster.publish()

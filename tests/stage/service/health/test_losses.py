@@ -23,7 +23,10 @@ async def _after_a_lost_stream():
 
 @virtual_time
 async def test_a_deleted_stream_is_reported_until_a_full_snapshot_completes():
-    """A cancelled snapshot, a filtered snapshot and a crash all leave `stream_lost` in place."""
+    """`mnc` reports the problem `stream_lost` until a snapshot has republished every document.
+
+    A cancelled snapshot, a filtered snapshot or a crash doesn't clear the problem.
+    """
     world = await _after_a_lost_stream()
     requests = world.checkpoints.requests()
     async with running(world) as instance:
@@ -80,9 +83,10 @@ async def test_enabling_automatic_snapshots_repairs_an_earlier_loss_of_the_strea
 async def test_an_oplog_gap_is_reported_for_existing_and_newly_created_collections(
     policy, expected
 ):
-    """Each collection reports skipped changes, unless an automatic snapshot has repaired them.
+    """Changes leave the oplog while mnc is down, including those of a collection created meanwhile.
 
-    The gap in the search for new collections is reported in either case.
+    Both collections report `changes_skipped`, unless MONGO_ON_HISTORY_LOST=snapshot republishes
+    their documents. Discovery reports its own gap in either case.
     """
     world = World()
     async with running(world, "users", "new_*"):
@@ -96,7 +100,10 @@ async def test_an_oplog_gap_is_reported_for_existing_and_newly_created_collectio
 
 @virtual_time
 async def test_clearing_a_repaired_data_loss_keeps_a_loss_that_was_recorded_meanwhile():
-    """Both losses share one record, which a repair of only the first loss must not delete."""
+    """If a collection skips changes twice, a snapshot for the first gap doesn't clear the second.
+
+    Both gaps are stored in one record in MongoDB, which must therefore not be deleted.
+    """
     losses = World().store.losses
     await losses.record(Kind.CHANGES_SKIPPED, _USERS, since_s=1, until_s=2)
     earlier = await losses.of(_USERS)

@@ -45,14 +45,21 @@ def _exported(instance):
 def test_the_oplog_alarm_fires_when_a_third_of_the_window_or_one_hour_is_left(
     lag_h, window_h, expected
 ):
-    """The larger margin applies, but a small lag on a short oplog raises no alarm."""
+    """The alarm warns that a position will soon leave the oplog. The earlier threshold applies.
+
+    A 48-hour oplog raises the alarm at a lag of 32 hours, and a 2-hour oplog at one hour. A lag of
+    6 minutes on a 30-minute oplog raises none.
+    """
     assert is_ending(lag_s=lag_h * _HOUR, window_s=window_h * _HOUR) == expected
 
 
 @pytest.mark.parametrize("window_s", [3, 100, 86400, 10**8])
 @virtual_time
 async def test_the_oplog_window_is_measured_with_at_most_twelve_probes(window_s):
-    """The result is accurate to 5%, and confirming an unchanged window takes only two probes."""
+    """`mnc` finds the oplog's start by probing whether MongoDB can still resume from a given time.
+
+    The result is accurate to 5%, and confirming an unchanged window takes only two probes.
+    """
     source, probes = FakeSource(), []
     now_s, check = source.now.seconds, source.check_history
     source.oldest = ClusterTime(now_s - window_s, 0)
@@ -95,7 +102,10 @@ async def test_a_paused_collection_is_reported_before_and_after_its_position_lea
 
 @virtual_time
 async def test_an_idle_collection_raises_the_oplog_alarm_only_when_an_unpublished_change_gets_old():
-    """Two idle days don't count as lag, but the time that a change waits for NATS does."""
+    """The warning that a position will soon leave the oplog isn't triggered by mere inactivity.
+
+    Two idle days don't count as lag, but the time that a change waits for NATS does.
+    """
     world = _world(window_h=0.1)
     async with running(world) as instance:
         world.write("users")

@@ -56,7 +56,10 @@ class _Notices:
 
 @virtual_time
 async def test_a_problem_is_announced_when_it_starts_spreads_and_is_resolved():
-    """The `resolved` notice waits until no instance has the problem; any instance may send it."""
+    """Operators get a notice in NATS when a problem appears, reaches another collection, or ends.
+
+    The `resolved` notice waits until no instance has the problem, and any instance may send it.
+    """
     problems, elsewhere, stream = [], _lost("orders"), _Notices()
     tracker = ProblemTracker(problems, Lifecycles())
     notices = ProblemNotices(stream, tracker, lambda: elsewhere)
@@ -98,7 +101,10 @@ async def test_an_instance_stays_unready_while_its_snapshot_queries_time_out(que
 
 @virtual_time
 async def test_a_new_data_loss_gets_a_metric_series_despite_the_limit_on_series():
-    """Only 20 of 500 affected collections have a series, which must not hide a new loss."""
+    """A collection that newly loses data shows up in the metrics, even if 500 others already have.
+
+    To limit cardinality, only 20 of the affected collections get their own Prometheus series.
+    """
     problems = _lost(*map(str, range(500)))
     async with run_and_cancelling((tracker := ProblemTracker(problems, Lifecycles())).run):
         await trio.sleep(60)
@@ -111,7 +117,10 @@ async def test_a_new_data_loss_gets_a_metric_series_despite_the_limit_on_series(
 
 @virtual_time
 async def test_a_second_data_loss_in_a_collection_is_announced_again():
-    """Another collection's loss stays unrepaired throughout, and must not suppress the notice."""
+    """Operators get a new notice if a collection loses data, is repaired, and loses data again.
+
+    Another collection has the same problem throughout, which must not suppress the notice.
+    """
     problems, stream = [], _Notices()
     notices = ProblemNotices(stream, tracker := ProblemTracker(problems, Lifecycles()), list)
     async with run_and_cancelling(tracker.run):

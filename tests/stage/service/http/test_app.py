@@ -116,7 +116,10 @@ async def test_metrics_are_prometheus_text(probes, ask):
 
 
 async def test_concurrent_metrics_scrapes_share_one_rendering():
-    """Rendering yields to other tasks after each chunk, and a later scrape renders again."""
+    """Simultaneous requests for `/metrics` get the same text, which is generated only once.
+
+    Generating the text yields to other tasks after each chunk. A later request gets fresh text.
+    """
     built = []
 
     def build():
@@ -143,7 +146,10 @@ async def test_concurrent_metrics_scrapes_share_one_rendering():
 
 
 async def test_a_metrics_scrape_completes_when_a_concurrent_scrape_is_cancelled():
-    """Scrapes share one rendering, and the client that started it may disconnect halfway."""
+    """Simultaneous requests for `/metrics` wait for the same text, which is generated only once.
+
+    The client whose request started that work may disconnect halfway.
+    """
     scrapes = CachedAnswer(partial(in_pieces, lambda: iter([b"piece"] * 10)), reuse_s=0)
     texts = []
 
