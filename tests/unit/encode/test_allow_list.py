@@ -98,7 +98,11 @@ _paths = st.lists(st.sampled_from([*"aaabbbcc0", "$id"]), min_size=1, max_size=3
     st.randoms(use_true_random=True),
 )
 def test_no_value_outside_the_allow_list_is_in_any_output(included, treatments, names, random):
-    """The check covers full and shortened payloads, subjects, headers and dead letters."""
+    """With MONGO_INCLUDE_FIELDS, the values of all unlisted document fields must stay out of NATS.
+
+    The test searches payloads, subjects, headers, dead letters, and the short payloads that stand
+    in for oversized events.
+    """
     places = {}
     document = _filled({name: _shape(random, names, 3) for name in names}, (), places)
     listed = [path.split(".") for path in ("_id", *included)]
@@ -122,6 +126,11 @@ def test_no_value_outside_the_allow_list_is_in_any_output(included, treatments, 
 
 
 def test_the_c_encoder_combines_an_allow_list_with_redacted_and_excluded_fields():
+    """Only fields in MONGO_INCLUDE_FIELDS are published, and other rules can still hide those.
+
+    For example, `email` is listed but redacted, and `profile` is listed but `profile.pin` is
+    removed.
+    """
     included = ["email", "address.city", "items.price", "profile"]
     treatments = {"email": Redact(), "ssn": Redact(), "profile.pin": Exclude()}
     event = _event(
@@ -150,6 +159,7 @@ def test_the_c_encoder_combines_an_allow_list_with_redacted_and_excluded_fields(
     "setting", [{"NATS_SUBJECT": "{stream}.{collection}.{field:a}"}, {"NATS_PAYLOAD": "field:b"}]
 )
 def test_a_field_used_as_subject_or_payload_must_be_in_the_allow_list(setting):
+    """NATS_SUBJECT and NATS_PAYLOAD are rejected if MONGO_INCLUDE_FIELDS omits a field they use."""
     environ = setting | {
         "MONGO_URI": "mongodb://127.0.0.1/test",
         "MONGO_WATCH_COLLECTIONS": "users",

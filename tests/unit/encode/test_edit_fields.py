@@ -20,12 +20,17 @@ _DOCUMENTS = st.dictionaries(
 
 @given(_DOCUMENTS, _DOCUMENTS)
 def test_c_and_python_apply_the_same_field_edits_to_a_bson_document(document, edits):
+    """`edit_fields` replaces or removes fields in raw BSON, and has a C and a Python version."""
     with patch.object(query_filter, "edit_fields", lambda *_: b""):
         assert edit_fields(document, edits) == query_filter.edited_fields(document, edits)
 
 
 @given(st.randoms(use_true_random=False), _DOCUMENTS)
 def test_the_c_field_editor_copies_a_corrupt_document_unchanged_or_declines_it(rng, document):
-    """Under the sanitizers, this test also detects reads outside the document's buffer."""
+    """The C function that edits fields in raw BSON is given a corrupt document and no edits.
+
+    It must return the same fields, or an empty result, which leaves the work to Python. In a build
+    with AddressSanitizer, the test also detects out-of-bounds reads.
+    """
     raw = damaged(document, rng)
     assert edit_fields(raw, bson.encode({})) in {b"", raw[4:-1]}

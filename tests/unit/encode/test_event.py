@@ -93,7 +93,10 @@ def test_collection_and_database_events_have_a_null_id_in_their_subject(operatio
 
 
 def test_an_event_that_affects_several_collections_gets_a_distinct_message_id_for_each():
-    """With one id, JetStream would discard further copies of a rename or a drop as duplicates."""
+    """A rename or `dropDatabase` is one MongoDB event, but each affected collection publishes it.
+
+    If the copies had the same message id, JetStream would discard all but the first as duplicates.
+    """
     rename = change_event("rename", documentKey=None, to={"db": "test", "coll": "people.old"})
     assert encode(rename, "users").message_id == DATA
     target = encode(rename, "test.people.old")
@@ -106,7 +109,11 @@ def test_an_event_that_affects_several_collections_gets_a_distinct_message_id_fo
 
 
 def test_both_sides_of_a_rename_get_distinct_message_ids_even_if_their_names_are_ambiguous():
-    """In database `crm`, a collection named `crm.users` must not be confused with `users`."""
+    """A rename is published for both the old and the new name, and each copy needs its own id.
+
+    Here a collection literally named `crm.users` is renamed to `users` in database `crm`, so the
+    old name equals the new name's `database.collection` form.
+    """
     names = {"ns": {"db": "crm", "coll": "crm.users"}, "to": {"db": "crm", "coll": "users"}}
     rename = change_event("rename", documentKey=None, **names)
     assert encode(rename, "crm.crm.users").message_id == DATA
@@ -115,9 +122,10 @@ def test_both_sides_of_a_rename_get_distinct_message_ids_even_if_their_names_are
 
 @pytest.mark.parametrize("exists", [True, False, None])
 def test_a_drop_event_triggers_a_snapshot_if_the_collection_still_exists(exists):
-    """On a sharded cluster, a collection can outlive a `drop` event.
+    """On a sharded cluster, `movePrimary` emits a `drop` for a collection that has only moved.
 
-    The internal `collectionExists` flag that reports this isn't published.
+    Consumers would discard its documents, so with automatic snapshots enabled, mnc publishes them
+    again. The internal flag `collectionExists`, which marks such a drop, isn't published.
     """
     known = {} if exists is None else {EXISTS: exists}
     drop = change_event("drop", documentKey=None, **known)
@@ -191,7 +199,10 @@ def test_any_document_and_id_can_be_encoded(document_id, value):
 
 
 def test_the_subject_template_applies_to_both_full_and_shortened_events():
-    """A shortened event, without its documents, stands in for an event that can't be encoded."""
+    """If an event can't be encoded, mnc falls back to a shortened version without the documents.
+
+    Both versions get their subject from the user's NATS_SUBJECT template.
+    """
     encoder = Encoder(stream="cs", subject=SubjectTemplate("{stream}.{collection}.{operation}.all"))
     assert encoder.encode(change_event(), "users").subject == "cs.users.insert.all"
     assert encoder.encode_shortened(change_event(), "users").subject == "cs.users.insert.all"
@@ -280,7 +291,10 @@ def test_the_cloudevents_time_header_is_exact_to_the_millisecond(ms):
 
 @pytest.mark.parametrize("operation", ["delete", "update"])
 def test_a_deleted_document_is_published_as_an_empty_kv_tombstone(operation):
-    """An update is treated the same way if its document was deleted before MongoDB looked it up."""
+    """With NATS_PAYLOAD=document, a delete is an empty message that removes a key-value entry.
+
+    An update is treated the same way if its document was deleted before MongoDB looked it up.
+    """
     change = change_event(operation) | {"fullDocument": None}
     event, headers = in_form(change)
     assert event.payload == b""
@@ -289,7 +303,10 @@ def test_a_deleted_document_is_published_as_an_empty_kv_tombstone(operation):
 
 
 def test_an_update_without_a_full_document_field_is_an_error_and_not_a_deletion():
-    """A user's pipeline may have removed `fullDocument` although the document still exists."""
+    """With NATS_PAYLOAD=document, an empty message tells consumers that the document was deleted.
+
+    That would be wrong if the user's aggregation pipeline has merely removed `fullDocument`.
+    """
     with pytest.raises(EventUnencodableError, match="no document"):
         in_form(change_event("update", fullDocument=None))
 
@@ -402,7 +419,10 @@ def test_a_single_document_field_can_be_published_as_the_payload(value, payload)
 
 @pytest.mark.parametrize("form", ["document", "field:a"])
 def test_only_events_in_a_transaction_have_a_transaction_header(form):
-    """Document and field payloads omit the session and transaction number, so a header has them."""
+    """A payload that is only the document or one field doesn't identify the MongoDB transaction.
+
+    So the `ce-transaction` header carries the session id and the transaction number.
+    """
     session = {"id": Binary(UUID_BYTES, 4), "uid": b""}
     _, headers = in_form(change_event(lsid=session, txnNumber=Int64(3)), form=form)
     assert headers["ce-transaction"] == "550e8400-e29b-41d4-a716-446655440000:3"
@@ -411,14 +431,21 @@ def test_only_events_in_a_transaction_have_a_transaction_header(form):
 
 
 def test_an_overlong_resume_token_is_truncated_and_not_hashed_in_the_ce_id_header():
-    """Instances recover a collection's position from that header, which a hash wouldn't allow."""
+    """The CloudEvents header `ce-id` holds the event's resume token, cut to 512 characters.
+
+    mnc may have to recover a collection's position from that header. The start of a token still
+    shows the event's place in the oplog, whereas a hash wouldn't.
+    """
     _, headers = in_form(change_event(_id={"_data": DATA + "A" * 600}))
     assert headers["ce-id"] == (DATA + "A" * 600)[:512] + "G"
 
 
 @pytest.mark.parametrize("operation", ["read", "snapshotBegin", "snapshotEnd"])
 def test_simultaneous_snapshots_of_two_collections_have_distinct_message_ids(operation):
-    """The snapshots have equal tokens, and JetStream rejects a second message with the same id."""
+    """Snapshot messages have synthetic resume tokens, which can be equal for two collections.
+
+    If the message id were only the token, JetStream would reject the second message as a duplicate.
+    """
     ids = set()
     for collection in ("users", "movies"):
         change = change_event(operation, ns={"db": "test", "coll": collection})
@@ -440,7 +467,11 @@ def test_a_large_event_also_gets_a_short_payload_without_the_document():
 
 
 def test_the_shortened_payload_of_a_large_event_stays_small_with_a_huge_document_id():
-    """The oversized `documentKey` is omitted, and the resume token is truncated."""
+    """An event too large for NATS is published without its document, and that version must fit.
+
+    A huge `_id` also appears in `documentKey` and in the resume token, so `documentKey` is omitted
+    and the token is truncated.
+    """
     long_token = DATA.ljust(100_000, "0")
     change = change_event(
         _id={"_data": long_token}, documentKey={"_id": "k" * 100_000}, fullDocument=_LARGE
@@ -452,7 +483,10 @@ def test_the_shortened_payload_of_a_large_event_stays_small_with_a_huge_document
 
 
 def test_a_reference_to_a_payload_in_the_object_store_round_trips():
-    """The referring message keeps the event's subject, message id and metadata fields."""
+    """A payload too large for NATS goes to the object store, and the stream gets a reference to it.
+
+    The message with the reference keeps the event's subject, message id and metadata fields.
+    """
     original = encode(change_event(fullDocument=_LARGE))
     referring = with_reference(original, _REFERENCE)
     assert read_reference(decode_headers(referring.headers), referring.payload) == _REFERENCE
@@ -470,7 +504,11 @@ def test_a_reference_to_a_payload_in_the_object_store_round_trips():
 
 @pytest.mark.parametrize("payload", [b"", b"{}", b'{"payload":1}', b"[]"])
 def test_a_message_with_the_object_store_header_but_no_valid_reference_is_an_error(payload):
-    """Without that header, the message carries its own payload and isn't parsed as a reference."""
+    """A header marks messages whose body only points to an oversized payload in the object store.
+
+    Reading such a message fails if its body is malformed. Without the header, the same body is
+    treated as an ordinary payload.
+    """
     with pytest.raises(ValueError, match=r".+"):
         read_reference({PAYLOAD_HEADER: "object-store"}, payload)
     assert read_reference({}, payload) is None
@@ -532,7 +570,11 @@ def test_unexpected_data_errors_during_encoding_are_wrapped_as_unencodable_event
 
 
 def test_a_document_that_looks_like_a_dbref_is_published_in_full():
-    """An empty payload would delete the document from key-value buckets and sinks."""
+    """PyMongo decodes a document with `$ref` and `$id` fields as a DBRef object instead of a dict.
+
+    If the encoder took that for a missing document, it would publish an empty payload, which
+    consumers treat as a deletion.
+    """
     document = {"_id": 1, "$ref": "users", "$id": 2}
     change = {
         "_id": {"_data": "8265E1CA480000000B"},

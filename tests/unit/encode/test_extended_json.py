@@ -133,7 +133,11 @@ def test_a_payload_holds_little_more_memory_than_its_length(text_bytes):
 
 
 def test_very_large_payloads_are_not_copied_out_of_their_buffer(monkeypatch):
-    """A copy would double the memory use, while the unused pages of a large buffer cost nothing."""
+    """`mnc` copies small JSON payloads out of the serialiser's oversized buffer, to free it.
+
+    For a very large payload, a copy would double the memory use, while the buffer's untouched pages
+    cost nothing.
+    """
     written = []
 
     def noting(value):

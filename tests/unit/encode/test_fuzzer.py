@@ -15,13 +15,20 @@ require_compiled_encoder()
 
 
 def test_the_c_encoder_accepts_every_fuzzer_seed_and_the_seeds_cover_all_settings():
-    """An input that the C encoder declines can't be compared with Python's output."""
+    """The fuzzer compares the C and Python event encoders, starting from a corpus of seed inputs.
+
+    The C encoder leaves unusual events to Python, so such a seed would compare nothing. Each
+    encoder configuration that the fuzzer uses needs at least one seed.
+    """
     assert {data[0] for data in seed_corpus() if compare(data)} == set(range(len(SETTINGS)))
     assert all(map(compare, seed_corpus()))
 
 
 def test_the_c_encoder_accepts_most_mutated_fuzzer_inputs():
-    """With invalid BSON, the fuzzer would spend its time on the first checks of the C encoder."""
+    """The fuzzer's mutations must mostly produce valid change events.
+
+    The C encoder rejects invalid BSON early, so such inputs would leave most of its code untested.
+    """
     rng = Random(0)
     mutated = [mutate(data, rng, lambda raw: raw[1:] + b"a") for data in seed_corpus()]
     new = set(mutated).difference(seed_corpus())

@@ -49,7 +49,10 @@ def test_a_redacted_value_is_replaced_with_a_placeholder():
 
 
 def test_hashed_fields_are_equal_only_for_the_same_value_and_key():
-    """Equal values have the same HMAC in every field. A value that can't be hashed is redacted."""
+    """A sensitive field can be published as an HMAC of its value, computed with a secret key.
+
+    Equal values have the same HMAC in every field. A value that can't be hashed is redacted.
+    """
     document = {"a": "Ann", "b": "Ann", "c": "Bob", "d": {"x": 1, "y": [2]}}
     hidden = _document(document, a=_KEY, b=_KEY, c=_KEY, d=_KEY)
     assert hidden["a"] == hidden["b"] != hidden["c"]
@@ -140,7 +143,11 @@ _FILTER = {"email": {"$gt": _SECRET}}
     ids=["create", "view", "createIndexes", "reshardCollection", "modify"],
 )
 def test_ddl_events_omit_filter_values_if_any_field_is_hidden(definition):
-    """Validators, views, partial indexes and shard zones may quote the values of hidden fields."""
+    """Schema events such as `createIndexes` could leak a field that the user has chosen to hide.
+
+    For example, a partial index's filter may quote a phone number. So such expressions are removed
+    from indexes, validators, views and shard zones.
+    """
     hidden = HiddenFields.of({"phone": Redact()}).apply(definition)
     assert _SECRET not in repr(hidden)
     assert hidden["operationDescription"].keys() == definition["operationDescription"].keys()  # type: ignore[attr-defined]
@@ -148,7 +155,10 @@ def test_ddl_events_omit_filter_values_if_any_field_is_hidden(definition):
 
 
 def test_a_redacted_value_appears_in_no_encoded_payload():
-    """The check covers a large event's full and shortened payloads, and a dead letter."""
+    """The value of a field that is configured as redacted must not leak through a fallback message.
+
+    The test checks the normal payload, the short one used for oversized events, and a dead letter.
+    """
     encoder = Encoder(stream="cs", hidden_fields=HiddenFields.of({"a": Redact()}))
     document = {"_id": 1, "a": _SECRET, "b": "x" * 5000}
     change = change_event(fullDocument=document, documentKey={"_id": 1, "a": _SECRET})
@@ -196,9 +206,11 @@ def _token(operation, description, *, increment=1):
 def test_filter_values_are_cut_from_the_resume_token_of_a_ddl_event_if_fields_are_hidden(
     operation, option, padding
 ):
-    """The token embeds an index filter or validator, which may quote hidden values.
+    """MongoDB embeds index filters and validators in the resume tokens of schema events.
 
-    The truncated token must still sort in event order.
+    Those expressions may quote values of fields that the user has hidden, so mnc truncates the
+    token before publishing it. The result must still sort between the original token and the next
+    event's.
     """
     data = _token(operation, f"<name\0<{'x' * padding}\0F{option}\0F<ssn\0<{_SECRET}\0")
     change = change_event(operation, _id={"_data": data})
@@ -222,7 +234,11 @@ def test_filter_values_are_cut_from_the_resume_token_of_a_ddl_event_if_fields_ar
     ids=["plain index", "rename", "an id that looks like a definition"],
 )
 def test_resume_tokens_without_filter_values_are_not_truncated(data):
-    """MongoDB can resume only after a whole token, and ids of documents must stay distinct."""
+    """`mnc` truncates a resume token that embeds an index filter or validator, to prevent leaks.
+
+    All other tokens must stay whole, so that MongoDB can resume from them. That includes tokens in
+    which a collection name or document id merely contains a word such as `validator`.
+    """
     assert without_conditions(data) == data
 
 

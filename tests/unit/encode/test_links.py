@@ -24,8 +24,12 @@ def _events(kinds):
         ("dd", 7, [None, None], 7),
     ],
 )
-def test_the_link_to_the_previous_event_skips_dead_letters(kinds, previous, of_events, of_marker):
-    """Consumers detect gaps by the `Mnc-Previous` header, but don't receive dead letters."""
+def test_the_previous_event_header_skips_dead_letters(kinds, previous, of_events, of_marker):
+    """Each event's `Mnc-Previous` header points to the collection's previous event in the stream.
+
+    Consumers use the header to detect lost events. They don't receive dead letters, so a header
+    that pointed to one would look like a loss.
+    """
     lines = ["" if link is None else f"Mnc-Previous: {link}\r\n" for link in of_events]
     assert links.headers_of(_events(kinds), previous, "") == lines
     assert links.after(_events(kinds), previous) == of_marker
@@ -43,8 +47,10 @@ def test_the_link_to_the_previous_event_skips_dead_letters(kinds, previous, of_e
 def test_the_previous_event_header_includes_a_subject_filter_for_custom_subject_layouts(
     events, scope
 ):
-    """The filter lets a consumer check whether it should have received the previous event.
+    """Each event's `Mnc-Previous` header points to the collection's previous event, to reveal gaps.
 
-    The filter is omitted for the usual layout, `cs.<collection>.>`.
+    With custom subjects, the header also has a filter for all of the collection's events, such as
+    `cs.*.users.*`, so a consumer can check whether it subscribes to all of them. The filter is
+    omitted for the usual layout, `cs.<collection>.>`.
     """
     assert links.scope_of(events, "users") == scope

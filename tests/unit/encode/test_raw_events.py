@@ -210,7 +210,10 @@ def test_encoding_events_in_bulk_gives_the_same_result_as_one_by_one(encoder):
 
 
 def test_ordinary_events_are_encoded_in_bulk():
-    """A silent fallback to encoding events one by one would reduce throughput."""
+    """A batch of plain inserts and deletes is encoded by the C extension as a whole.
+
+    A silent fallback to encoding the events one by one would reduce throughput.
+    """
     found = _split([_event({}), _event({}, operationType="delete")], _ENCODERS[0], encode=None)
     assert [event.operation for event in found["orders"].events] == ["insert", "delete"]
 
@@ -296,7 +299,11 @@ _paths = st.lists(st.sampled_from(["a", "b", "c", "d", "e", "0", ""]), min_size=
     st.sampled_from(_PARTLY),
 )
 def test_c_and_python_encoders_agree_on_update_events(updated, removed, truncated, encoder):
-    """The dotted paths in an update description can reach hidden fields in several ways."""
+    """Both encoders must hide the same excluded or redacted fields in an `updateDescription`.
+
+    The test uses random update paths such as `a.0.b`, which may be a hidden field, its parent or
+    its child.
+    """
     description = {
         "updatedFields": updated,
         "removedFields": removed,
@@ -332,6 +339,10 @@ def test_c_and_python_encoders_escape_debezium_document_strings_identically(text
     [b"\x05\x00" + bytes(5), b"\x02\x00\x63\0\0\0" + bytes(99), b"\x0b\0\0\0", b"\xff\0"],
 )
 def test_the_c_encoders_buffer_fits_the_bson_values_that_expand_most_in_json(element):
+    """Some BSON values, such as MinKey or a string of NUL bytes, are many times longer as JSON.
+
+    An array of 30,000 such values must not overflow the C encoder's output buffer.
+    """
     array = b"\x04a\x00" + raw_document(*[element] * 30_000)
     event = bson.encode(_event({"_id": 1}) | {"fullDocument": RawBSONDocument(raw_document(array))})
     assert _is_written(event)
@@ -402,6 +413,10 @@ def test_the_c_encoder_handles_deprecated_bson_types(element):
     ["CH", "Zürich 1", "", 7, 7.0, 0.5, True, None, Binary(bytes(16), 4), {"x": 1, "y": ["z"]}],
 )
 def test_the_c_encoder_handles_subjects_that_contain_document_fields(value):
+    """A subject template with a placeholder such as `{field:a}` needs no fallback to Python.
+
+    The C encoder produces the same message as the Python encoder for each type of field value.
+    """
     _assert_written_like_python(_event({"a": value, "b": [{"a": 1}]}), [_BY_FIELD])
 
 
@@ -502,13 +517,19 @@ def test_c_and_python_encoders_agree_on_events_reshaped_by_a_pipeline(fields):
 
 
 def test_a_string_in_an_updates_truncated_arrays_list_is_accepted_as_a_field_path():
-    """A user's pipeline may reduce each entry to its path, which must not make encoding fail."""
+    """MongoDB lists the arrays that an update has shortened as `{field, newSize}` documents.
+
+    A user's pipeline may reduce each entry to the field's path, which must not make encoding fail.
+    """
     event = _event({}) | _update(truncatedArrays=["e", "f"])
     _assert_written_like_python(event, [Encoder(stream="cs", hidden_fields=_HIDDEN)])
 
 
 def test_c_and_python_encoders_agree_on_the_subject_if_all_document_fields_are_excluded():
-    """The document is then empty, so the field in the subject is taken from the pre-image."""
+    """The subject template uses a document field, but excluding fields leaves `fullDocument` empty.
+
+    Both encoders must then take the field's value from the pre-image.
+    """
     event = _event({"e": 1}, fullDocumentBeforeChange={"f": "CH"})
     subject = SubjectTemplate("{stream}.{collection}.{field:f}")
     _assert_same(_reply(event), Encoder(stream="cs", subject=subject, hidden_fields=_HIDDEN))
@@ -555,9 +576,10 @@ def test_duplicate_fields_invalid_utf8_and_reserved_field_names_are_detected(ele
 
 
 def test_c_and_python_encoders_agree_on_an_event_that_is_large_only_in_plain_json():
-    """Big integers are quoted in plain JSON, which here takes the payload past 4096 bytes.
+    """An event of 4096 bytes or more also gets a short fallback payload, in case NATS rejects it.
 
-    From that size on, the encoder also has to produce a shortened payload.
+    This event is below that size as Extended JSON, but above it with NATS_PAYLOAD=document, which
+    puts big integers in quotes. Both encoders must measure the format that is published.
     """
     reply = _reply(_event({"_id": 1, "": [2**53 + 1] * 215}))
     (change,) = decode_reply(reply).events
@@ -567,7 +589,11 @@ def test_c_and_python_encoders_agree_on_an_event_that_is_large_only_in_plain_jso
 
 
 def test_c_and_python_encoders_agree_on_the_shortened_payload_of_a_large_event():
-    """The sizes straddle the thresholds for shortening a payload and for omitting a large id."""
+    """A large event also gets a fallback payload without the document, in case NATS rejects it.
+
+    The test uses sizes around two thresholds: the event size from which that payload is produced,
+    and the `_id` size from which the payload omits the id too.
+    """
     for size in (3000, 4000, 5000):
         for id_size in (900, 1005, 1015, 1025, 2000):
             event = _event({"_id": "x" * id_size, "text": "x" * size}, to={"db": "a"})
@@ -582,7 +608,10 @@ def test_c_and_python_encoders_agree_on_the_shortened_payload_of_a_large_event()
     st.sampled_from(["82", "82" * 300]),
 )
 def test_c_and_python_encoders_agree_on_snapshot_documents(found, document_id, encoder, since):
-    """The documents are encoded both as a whole chunk and one by one, as `mnc verify` does."""
+    """The C encoder produces the same snapshot messages as Python, both in batches and one by one.
+
+    A snapshot encodes documents in batches, whereas `mnc verify` encodes them one by one.
+    """
     raws = [bson.encode({"_id": document_id, **document}) for document in [*found, {}]]
     snapshot = Snapshot(since=ResumeToken(since), documents=5, after="a")
 
@@ -615,7 +644,10 @@ def _as_events(raws):
 
 @given(st.lists(values, max_size=4))
 def test_c_and_python_derive_the_same_snapshot_keys_from_document_ids(ids):
-    """The last document's key is stored in the position, and a snapshot resumes from that key."""
+    """A snapshot key is a document's `_id` in the serialised form that a position stores.
+
+    An interrupted snapshot resumes after the key of the last document that it published.
+    """
     raws = [bson.encode({"_id": document_id, "a": 1}) for document_id in ids]
     array, span = _array(raws)
     with _without_compiled_encoder():
@@ -624,7 +656,10 @@ def test_c_and_python_derive_the_same_snapshot_keys_from_document_ids(ids):
 
 @pytest.mark.parametrize("first", [1, 0xFFFF_FF80, 16**12 - 300, 16**12 - 299])
 def test_c_and_python_generate_the_same_tokens_for_snapshot_and_rewind_events(first):
-    """The tokens contain a hash, so the input lengths cover every offset in a SHA-256 block."""
+    """Messages from a snapshot or `mnc rewind` get synthetic resume tokens, which contain a hash.
+
+    The test varies the length of the hashed text, to cover every offset in a SHA-256 block.
+    """
     since, text = ResumeToken(_TOKEN["_data"]), "".join(map(chr, range(32, 332)))
     lasts = [text[:length] for length in range(150)] + ["8" * length for length in range(150)]
     assert backfill_tokens(since, first, lasts) == [
@@ -643,7 +678,11 @@ def _encode_chunk(changes, encoder, snapshot):
 
 
 def test_only_the_unusual_documents_of_a_snapshot_fall_back_to_python():
-    """Decoding the whole chunk in Python would make a snapshot take several times as long."""
+    """The C encoder leaves a document that it can't handle, such as one with `$date`, to Python.
+
+    The other 59 documents of the batch must stay in C, or the snapshot would be several times
+    slower.
+    """
     raws = [bson.encode({"_id": number, "text": "x" * 100_000}) for number in range(60)]
     raws[7] = bson.encode({"_id": 7, "a": {"$date": 1}})
     with patch.object(decoding, "decode_documents", wraps=decoding.decode_documents) as decode:
@@ -653,7 +692,10 @@ def test_only_the_unusual_documents_of_a_snapshot_fall_back_to_python():
 
 
 def test_c_and_python_encoders_agree_on_a_snapshot_chunk_of_several_megabytes():
-    """One document is too large for the C encoder, and must still keep its place in the order."""
+    """One document in a snapshot's batch is too large for the C encoder, and is left to Python.
+
+    The messages must still come out in the order of the documents.
+    """
     sizes = [300_000] * 4 + [5_000_000] + [10] * 3
     raws = [bson.encode({"_id": number, "a": "x" * size}) for number, size in enumerate(sizes)]
     snapshot = Snapshot(ResumeToken("82"))
@@ -665,7 +707,11 @@ def test_c_and_python_encoders_agree_on_a_snapshot_chunk_of_several_megabytes():
 
 @pytest.mark.parametrize("added", [{}, {"tenant": 1}, {"fullDocument": None}])
 def test_the_c_encoder_handles_snapshot_documents_that_passed_through_a_pipeline(added):
-    """With a pipeline, MongoDB wraps the documents in events that have no resume token."""
+    """To apply the user's pipeline, a snapshot has MongoDB wrap each document in an event.
+
+    Unlike real change events, these have no resume token. The C encoder must still encode them
+    without falling back to Python.
+    """
     reply = _reply(as_change_event(_NAMESPACE, {"_id": 1, "a": "x" * 5000}) | added)
     snapshot = Snapshot(ResumeToken("82"))
     for encoder in _ENCODERS:
@@ -676,7 +722,10 @@ def test_the_c_encoder_handles_snapshot_documents_that_passed_through_a_pipeline
 
 
 def test_an_undecoded_event_can_be_read_like_a_dict():
-    """Code that is unaware of the C fast path sees the same fields as in a decoded event."""
+    """Change events are kept as raw BSON, so that the C encoder can process them without decoding.
+
+    Python code that reads such an event sees the same fields as in a decoded one.
+    """
     event = _event({"a": 1})
     (change,) = decode_reply(_reply(event)).events
     assert dict(change) == bson.decode(bson.encode(event))

@@ -16,7 +16,11 @@ def _header(backfill):
 
 
 def test_replayed_events_get_a_new_token_a_new_message_id_and_a_progress_header():
-    """Events after the end of the rewind are left out."""
+    """`mnc rewind` publishes old changes again, and they must not be discarded as duplicates.
+
+    Each gets a synthetic resume token, a new id, and an `Mnc-Rewind` header that records how far
+    the replay has got. Changes after the position at which the rewind was started are not replayed.
+    """
     steps = [_REWIND._replace(replayed=token(number), events=6 + number) for number in (2, 3, 4)]
     assert rewound(events(2, 6), _REWIND) == [
         change.replace(
@@ -30,7 +34,12 @@ def test_replayed_events_get_a_new_token_a_new_message_id_and_a_progress_header(
 
 
 def test_a_replayed_event_that_triggers_a_snapshot_ends_the_rewind():
-    """The snapshot must begin after the rewind's position, not at the old event."""
+    """A collection renamed to a watched name may need a snapshot, as its documents have no events.
+
+    If `mnc rewind` replays such a rename, a new snapshot replaces the rest of the replay. The
+    snapshot's position must follow the rewind's, because the rename's original position would move
+    the marker backwards.
+    """
     rename = with_progress(event(2).replace(headers="a: b\r\n"), Snapshot(token(2)))
     (message,) = rewound([rename], _REWIND)
     assert message.backfill == Snapshot(_REWIND.end)

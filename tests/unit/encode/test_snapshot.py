@@ -33,6 +33,10 @@ def _encode(keys):
 
 
 def test_documents_that_the_pipeline_filters_out_still_advance_the_snapshot():
+    """A snapshot publishes nothing for a document that the user's aggregation pipeline drops.
+
+    The snapshot's saved progress still moves past that document's `_id`, and counts it as skipped.
+    """
     encoded = _encode("aBcD")
     assert [event.backfill for event in encoded.events] == [
         _SNAPSHOT._replace(documents=11, after="a"),
@@ -42,14 +46,21 @@ def test_documents_that_the_pipeline_filters_out_still_advance_the_snapshot():
 
 
 def test_snapshot_progress_passes_an_id_only_after_the_last_document_with_that_id():
-    """Shards can hold documents with the same `_id`, and resuming after that id would skip some."""
+    """An interrupted snapshot resumes after the last `_id` that it has recorded as done.
+
+    Different shards can hold documents with the same `_id`. If that id were recorded after the
+    first of them, a restart would skip the others.
+    """
     encoded = _encode("aabbb")
     assert [event.backfill.after for event in encoded.events] == ["0", "a", "a", "a", "b"]
     assert encoded.defects == {Defect("", "same_id"): 3}
 
 
 def test_the_header_and_token_of_a_snapshot_message_match_the_snapshots_progress():
-    """In a stream without markers, mnc recovers its position from the header and the token."""
+    """Each snapshot message records how far the snapshot has got, in a header and its resume token.
+
+    If the stream has no marker, mnc resumes the snapshot from those values in the last message.
+    """
     for event in _encode("aBcDEff").events:
         stored = to_json(write_backfill(event.backfill, with_query=False)).decode()
         assert decode_headers(event.headers) == {SNAPSHOT_HEADER: stored}

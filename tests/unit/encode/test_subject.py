@@ -110,14 +110,20 @@ def test_a_subject_template_renders_the_expected_subject_and_parses_it_back(temp
 
 
 def test_subject_fields_come_from_the_pre_image_if_the_event_has_no_full_document():
-    """A delete then reaches the same consumers as the document's earlier changes."""
+    """A subject template can contain a document field, but a delete event has no `fullDocument`.
+
+    With the value from the pre-image, the delete reaches the same consumers as earlier changes.
+    """
     template = SubjectTemplate("{stream}.{field:tenant}.{collection}")
     assert _write(template, fullDocumentBeforeChange={"tenant": "acme"}) == "cs.acme.users"
     assert _write(template, operation="drop") == "cs.k:null.users"
 
 
 def test_a_document_is_always_in_the_same_partition():
-    """The partition doesn't depend on the operation, and ids are spread evenly over partitions."""
+    """A subject template can contain a partition number, which is derived from the document's id.
+
+    The number doesn't depend on the operation, and ids are spread evenly over the partitions.
+    """
     template = SubjectTemplate("{stream}.{collection}.{partition:4}.{operation}.{id}")
     found = Counter(_write(template, document_id=number).split(".")[2] for number in range(4000))
     assert set(found) == {"0", "1", "2", "3"}

@@ -74,7 +74,11 @@ class _Dropping:
 async def test_a_full_disk_is_diagnosed_only_after_repeated_timeouts_with_nothing_stored(
     autojump_clock,
 ):
-    """One publish timeout isn't enough, because a moving stream or a restart can also cause it."""
+    """A NATS server with a full disk may drop published messages but still answer other requests.
+
+    mnc reports a full disk after two publish timeouts between which the stream stored nothing. One
+    timeout isn't enough, because a restart or a move to another server can also cause it.
+    """
     session = _Dropping()
     api = StreamApi(session, stream="cs", timeout_s=5)
 
@@ -99,7 +103,10 @@ async def test_a_full_disk_is_diagnosed_only_after_repeated_timeouts_with_nothin
 
 
 async def test_concurrent_publish_timeouts_are_not_diagnosed_as_a_full_disk(autojump_clock):
-    """One brief fault can make several collections each lose a message at the same moment."""
+    """`mnc` takes consecutive publish timeouts as a sign that the NATS server's disk is full.
+
+    Simultaneous timeouts don't count, because one brief fault can hit several collections at once.
+    """
     api = StreamApi(_Dropping(), stream="cs", timeout_s=5)
     errors = []
 
@@ -152,7 +159,10 @@ class _Refusing:
 async def test_a_stream_reader_backs_off_from_creating_consumers_if_its_pulls_are_rejected(
     autojump_clock, refusal
 ):
-    """An abandoned consumer lingers for 30 s, so fast retries could hit the consumer limit."""
+    """`mnc` reads a stream with a temporary consumer, and creates a new one if a pull is rejected.
+
+    An abandoned consumer lingers for 30 s, so fast retries could hit the stream's consumer limit.
+    """
     session = _Refusing(refusal)
     follower = StreamFollower(session, stream="cs", subject_filters=["cs.>"], start=StreamSeq(1))
     begin = trio.current_time()
@@ -167,7 +177,11 @@ async def test_a_stream_reader_backs_off_from_creating_consumers_if_its_pulls_ar
 async def test_a_stream_reader_whose_consumers_keep_being_deleted_fails_on_every_call(
     autojump_clock, options
 ):
-    """CLI commands read to the end of the stream, and give up only after consecutive errors."""
+    """`mnc` reads a stream with a temporary consumer, and creates a new one if NATS deletes it.
+
+    If that keeps happening, every read must raise an error rather than return no messages. A CLI
+    command that reads to the stream's end gives up only after consecutive errors, so it would hang.
+    """
     follower = StreamFollower(
         _Refusing("Consumer Deleted"),
         stream="cs",

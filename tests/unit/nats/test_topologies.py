@@ -9,6 +9,12 @@ from mnc.nats.setup.republishing import destination_of
 
 
 def test_servers_behind_gateways_are_possible_hosts_of_a_stream_but_leaf_nodes_are_not():
+    """Before using a new NATS feature, mnc checks every server to which the stream could move.
+
+    Those are the servers of the stream's cluster and of clusters connected by gateways. If the
+    stream's current server is not among those that replied, all servers are checked.
+    """
+
     def server(name, cluster, *, domain=None, has_leaf=False):
         return Server(name, (2, 11, 0), cluster, domain, has_leaf)
 
@@ -42,11 +48,19 @@ def test_servers_behind_gateways_are_possible_hosts_of_a_stream_but_leaf_nodes_a
 def test_the_republish_destination_of_a_stream_is_converted_to_a_subject_filter(
     source, destination, expected
 ):
+    """A `republish` destination such as `audit.$2.$1` becomes the filter `audit.*.*`.
+
+    mnc uses the filter to find other streams that would receive the republished events.
+    """
     config = {"name": "cs", "republish": {"src": source, "dest": destination}}
     assert destination_of(config_with(**config)) == expected
 
 
 def test_probes_for_a_message_size_limit_grow_in_steps_up_to_the_size_that_failed():
-    """The steps include powers of two such as 512 KiB, because those are the usual limits."""
+    """A NATS hub behind a leaf node may have a lower `max_payload`, which clients can't query.
+
+    When a large message goes unanswered, mnc finds that limit by sending test requests of growing
+    size. The sizes include powers of two such as 512 KiB, because those are the usual limits.
+    """
     sizes = list(probe_sizes(300_000, 700_000))
     assert sizes == [320 * 1024, 384 * 1024, 448 * 1024, 512 * 1024, 640 * 1024, 700_000]

@@ -56,7 +56,11 @@ _BATCH = events(11, 14)
 def test_the_marker_shows_how_many_events_of_an_unacknowledged_batch_were_stored(
     reached, found, expected
 ):
-    """The count is None if another writer has taken over, or the stream has lost the marker."""
+    """After a lost acknowledgement, the lane compares the stream's position with the batch it sent.
+
+    For a batch of events 11 to 14, a position at event 12 means that two were stored. The result is
+    None if another instance has taken over, or the marker is gone.
+    """
     assert count_stored(reached, _BATCH, found and marked(found)) == expected
 
 
@@ -73,14 +77,22 @@ def test_the_marker_shows_how_many_events_of_an_unacknowledged_batch_were_stored
 def test_publishing_stops_if_another_instance_has_marked_the_collection_as_paused(
     paused_at, expected
 ):
-    """`mnc pause` has already confirmed to the operator that nothing more will be published."""
+    """A lane checks the marker after a lost acknowledgement, and finds a new one flagged as paused.
+
+    The lane must not resend its batch, because `mnc pause` has already confirmed to the operator
+    that nothing more will be published.
+    """
     found = marked(paused_at)
     found = replace(found, marker=replace(found.marker, is_paused=True))
     assert count_stored(checkpoint(10, stream_seq=7), _BATCH, found) == expected
 
 
 def test_a_position_read_from_an_event_inherits_the_ownership_epoch_of_the_last_marker():
-    """Events have no epoch, so a former owner could otherwise take the collection back."""
+    """If a non-atomic batch is cut off before its marker, the position comes from its last event.
+
+    The epoch, a number that grows with each new owner of the collection, is in markers but not in
+    events. If it weren't carried over, a former owner could take the collection back.
+    """
     marker, event = checkpoint(3, stream_seq=7, epoch=4), checkpoint(5, stream_seq=9)
     found = fenced_by_marker(marked(marker), marked(event))
     assert found.progress == checkpoint(5, stream_seq=7, epoch=4)

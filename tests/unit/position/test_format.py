@@ -73,7 +73,11 @@ def test_the_serialised_format_of_a_marker_is_stable(marker, payload):
 
 
 def test_an_oversized_upper_id_bound_of_a_snapshot_is_omitted_rather_than_truncated():
-    """A truncated `_id` would sort earlier, so the snapshot would miss its last documents."""
+    """A snapshot reads documents in `_id` order, and the marker stores the `_id` at which it ends.
+
+    A huge `_id` is left out, so a resumed snapshot reads to the end of the collection. A truncated
+    `_id` would be lower than the real one, and the snapshot would miss its last documents.
+    """
     snapshot = _SNAPSHOT._replace(until="z" * 100_000)
     stored = write_marker(Marker(position=Position(token=snapshot.token, backfill=snapshot)))
     assert read_marker(stored).position.backfill == snapshot._replace(until="")
@@ -109,7 +113,11 @@ def test_the_serialised_format_of_a_checkpoint_is_stable():
 
 
 def test_stale_checkpoint_fields_are_ignored_after_an_older_mnc_has_advanced_the_token():
-    """Older versions don't update `record`, which would wrongly claim that nothing has changed."""
+    """An older mnc updates a checkpoint's resume token, but not the newer `record` subdocument.
+
+    That subdocument states since when the collection has had no changes. After a downgrade and an
+    upgrade it is outdated, and trusting it could skip changes.
+    """
     document = write_checkpoint(_PROGRESS, Timestamp) | {"token": _EVENT.data, "lastEvent": None}
     assert read_checkpoint(document, None) == CheckpointWithoutRecord(
         position=Position(token=_EVENT, epoch=4), stream_seq=8
@@ -117,7 +125,11 @@ def test_stale_checkpoint_fields_are_ignored_after_an_older_mnc_has_advanced_the
 
 
 def test_the_connector_name_is_read_from_the_legacy_paused_by_field_of_a_marker():
-    """Without the name, the pause would be lost when the collection moves to another stream."""
+    """Older versions of mnc stored the connector's name only inside a marker's `pausedBy` field.
+
+    When a connector is switched to another stream, it recognises its old markers by that name.
+    Without the name, a paused collection would start publishing again.
+    """
     stored = write_marker(Marker(position=_QUIET)) | {"pausedBy": "eu@shop.tokens"}
     assert read_marker(stored).connector == "eu"
 
@@ -125,7 +137,12 @@ def test_the_connector_name_is_read_from_the_legacy_paused_by_field_of_a_marker(
 @pytest.mark.parametrize("name", ["first", "copied", "rewound", "foundAfter"])
 @pytest.mark.parametrize("value", ["yes", True, 7, {"by": "ann"}])
 def test_an_invalid_value_in_an_optional_checkpoint_field_is_ignored(name, value):
-    """Read as a token, "yes" would sort last and look like a snapshot that the stream has lost."""
+    """A checkpoint with junk in an optional field is read as if that field were absent.
+
+    For example, `copied` holds the resume token of the last snapshot. Tokens are compared as
+    strings, so "yes" would seem later than any marker, and mnc would conclude that the stream had
+    lost a snapshot.
+    """
     document = write_checkpoint(_PROGRESS, Timestamp)
     assert read_checkpoint(document | {name: value}, "a1") == read_checkpoint(document, "a1")
 
@@ -137,13 +154,20 @@ def test_positions_markers_and_checkpoints_compare_all_their_fields(kind):
 
 
 def test_changing_the_position_of_a_marker_keeps_all_its_other_fields():
-    """Otherwise the next batch would erase a field that was added to markers."""
+    """Each batch's marker is a copy of the previous marker with a new position.
+
+    If a developer adds a field to `Marker` but forgets to copy it, the next batch would erase it.
+    """
     marker = Marker(**{field.name: object() for field in fields(Marker)})
     assert marker.moved_to(_QUIET) == replace(marker, position=_QUIET)
 
 
 def test_a_position_is_equal_whether_its_implied_fields_are_explicit_or_omitted():
-    """A marker omits the fields that its resume token implies, while a checkpoint stores them."""
+    """Some fields of a position, such as the time of the last event, default to the token's values.
+
+    A marker omits those defaults, while a checkpoint stores them. The same position must compare as
+    equal whichever of the two it was read from.
+    """
     explicit = Position(token=_EVENT, quiet_since=_EVENT, last_event=_EVENT.cluster_time)
     assert explicit == Position(token=_EVENT)
     assert Position(token=_AT_9, epoch=4) != _QUIET

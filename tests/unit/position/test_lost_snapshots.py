@@ -23,14 +23,22 @@ def _remembered(queries):
 
 
 def test_a_checkpoint_collapses_its_oldest_snapshot_queries_into_one_entry():
-    """Otherwise the checkpoint would grow with each `mnc snapshot --where`."""
+    """A checkpoint keeps each `mnc snapshot --where` query, to rerun it if the stream loses data.
+
+    To bound the checkpoint's size, only the last 16 queries are kept. One "unknown query"
+    placeholder stands for all older ones.
+    """
     omitted, *kept = _remembered([f'{{"_id":{number}}}' for number in range(1, 41)])
     assert (omitted.request, omitted.where) == (24, UNKNOWN_QUERY)
     assert [it.request for it in kept] == list(range(25, 41))
 
 
 def test_an_oversized_snapshot_query_does_not_evict_other_queries_from_the_checkpoint():
-    """Such a query, as from `mnc dead-letters retry` with thousands of ids, is saved as unknown."""
+    """A checkpoint keeps recent snapshot queries, to rerun them if the stream loses data.
+
+    Their total size is limited. A huge query, such as a list of thousands of ids, is saved as an
+    "unknown query" placeholder, so that the others still fit.
+    """
     known = _remembered(["{}", "x" * 100_000, '{"a":1}'])
     assert [it.where for it in known] == ["{}", UNKNOWN_QUERY, '{"a":1}']
 
@@ -38,10 +46,11 @@ def test_an_oversized_snapshot_query_does_not_evict_other_queries_from_the_check
 @pytest.mark.parametrize(
     "backfill", [Snapshot(token(0), documents=3), Rewind(token(0), token(0), events=3)]
 )
-def test_repeating_a_lost_filtered_snapshot_does_not_narrow_an_unfinished_full_backfill(backfill):
-    """A restored stream ends within a full snapshot or rewind, and lacks a later filtered one.
+def test_a_restore_that_loses_both_full_and_filtered_snapshots_causes_a_full_snapshot(backfill):
+    """A stream is restored from a backup that was taken during a full snapshot or an `mnc rewind`.
 
-    The new snapshot must cover all documents, or those outside the filter would stay outdated.
+    The restore also loses a later `mnc snapshot --where`. mnc replaces both with one new snapshot,
+    which must ignore the `--where` filter, or the other documents would stay outdated.
     """
     checkpoint = SavedCheckpoint(
         position=Position(token=token(9)), stream_seq=5, partial_snapshots=_remembered(['{"a":1}'])
@@ -51,7 +60,11 @@ def test_repeating_a_lost_filtered_snapshot_does_not_narrow_an_unfinished_full_b
 
 
 def test_a_snapshot_that_the_stream_has_lost_restarts_from_its_first_document():
-    """The checkpoint's progress is discarded, because the documents published so far are gone."""
+    """The checkpoint is 30 documents into a snapshot when the stream is restored from a backup.
+
+    The backup predates those 30 messages, so continuing from the checkpoint would leave their
+    documents out.
+    """
     lost = Snapshot(token(7), 30, "key", '{"a":1}', request=1, skipped=4, until="last")
     checkpoint = SavedCheckpoint(position=_within(lost), stream_seq=5)
     repeated = repeat_lost_snapshots(Position(token=token(3)), checkpoint).backfill

@@ -32,12 +32,20 @@ _RECORD = ReleaseRecord(
 def test_a_checkpoint_is_obsolete_only_if_its_collection_was_dropped_and_released(
     name, found_after, is_obsolete
 ):
-    """A collection that the globs merely exclude keeps its checkpoint, so it can resume later."""
+    """`mnc` "releases" a dropped collection: after publishing the drop, it stops watching the name.
+
+    Only then may the checkpoint be deleted. The checkpoint stays valid if the collection was
+    recreated since, or if the configured globs merely don't select it, so that it can resume later.
+    """
     assert _RECORD.is_obsolete(ns(name), found_after) == is_obsolete
 
 
 def test_releasing_a_dropped_collection_does_not_affect_its_namesakes_in_other_databases():
-    """One tenant's `users` may be released while another's is still watched."""
+    """`mnc` "releases" a dropped collection: it stops watching it and discards its checkpoint.
+
+    Releasing `t_2.users` must not release `t_1.users`, which is still watched, or `crm.users`,
+    which the glob doesn't match.
+    """
     record = replace(
         _RECORD,
         database=ALL_DATABASES,
@@ -49,6 +57,11 @@ def test_releasing_a_dropped_collection_does_not_affect_its_namesakes_in_other_d
 
 
 def test_the_list_of_released_collections_keeps_the_latest_thousand_without_duplicates():
+    """`mnc` remembers the dropped collections that it has recently stopped watching ("released").
+
+    CLI commands use the list to distinguish such a collection from a misspelt name. A collection
+    that is dropped a second time moves to the end of the list.
+    """
     names = [Namespace("shop", f"tenant_{number:04}") for number in range(1001)]
     last = replace(_RECORD, recent=tuple(names[:1000]))
     assert recent_after(last, {names[0], names[1000]}) == (*names[2:1000], names[0], names[1000])

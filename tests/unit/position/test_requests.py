@@ -28,7 +28,11 @@ _EARLIER = ClusterTime(1_600_000_000, 0)
     ],
 )
 def test_a_snapshot_or_rewind_request_is_not_applied_again_after_a_crash(asked):
-    """The position stores the request's number, so a repeated request is only acknowledged."""
+    """`mnc` may crash after starting `mnc snapshot` or `mnc rewind`, before clearing the request.
+
+    The position stores the request's id. So after the restart, mnc recognises the request and marks
+    it as handled, instead of starting the work over.
+    """
     begun, answered = carry_out(_QUIET, asked)
     assert answered == asked
     assert begun.backfill.request == 7
@@ -37,9 +41,10 @@ def test_a_snapshot_or_rewind_request_is_not_applied_again_after_a_crash(asked):
 
 
 def test_a_cancelled_rewind_is_followed_by_a_snapshot():
-    """The snapshot replaces the outdated document versions that the rewind has published.
+    """`mnc rewind` republishes old changes, so stopping midway leaves consumers with old versions.
 
-    Repeating the same cancel request leaves the snapshot running, but a new request cancels it.
+    A snapshot then publishes the current documents. Processing the same cancel request again leaves
+    that snapshot running, but a second cancel request stops it.
     """
     under_way = _QUIET.begin(Rewind(token(5), token(1), 3, request=6))
     corrected, answered = carry_out(under_way, Requests(cancel=7))
@@ -52,26 +57,40 @@ def test_a_cancelled_rewind_is_followed_by_a_snapshot():
 
 
 def test_a_rewind_cancelled_before_its_first_event_ends_without_a_snapshot():
-    """The rewind has published no outdated document versions that a snapshot would need to fix."""
+    """Cancelling `mnc rewind` normally starts a snapshot, to replace republished old versions.
+
+    If the rewind hasn't published anything yet, there is nothing to replace.
+    """
     ended, _ = carry_out(_QUIET.begin(Rewind(token(5), token(1), request=6)), Requests(cancel=7))
     assert ended.backfill is None
 
 
-def test_a_rewind_to_a_future_time_is_acknowledged_without_changing_the_position():
-    """An earlier version of mnc accepted such requests from machines whose clocks were ahead."""
+def test_a_rewind_to_a_future_time_does_not_change_the_position():
+    """An `mnc rewind` to a future time has nothing to replay, so it is simply marked as handled.
+
+    Such a request can exist because older versions of the CLI stored it if their clock was ahead.
+    """
     asked = Requests(rewind=RewindRequest(7, ClusterTime(1_900_000_000, 0)))
     assert carry_out(_QUIET, asked) == (_QUIET, asked)
 
 
 def test_a_pause_leaves_the_position_unchanged_and_a_resume_requires_a_lane_restart():
-    """Only starting the collection's lane can confirm that the collection is running again."""
+    """`mnc pause` and `mnc resume` each store a request in the collection's checkpoint.
+
+    A pause request doesn't move the position. A resume request is cleared only by the lane's
+    startup code, so a pending one counts as a reason to start the lane again.
+    """
     for pause in ("pause", "paused"):
         assert carry_out(_QUIET, Requests(pause=pause)) == (_QUIET, NO_REQUESTS)
     assert has_effect(_QUIET, Requests(pause="resume"))
 
 
 def test_a_resumed_snapshot_uses_its_own_query_and_not_the_previous_snapshots():
-    """After a crash, the checkpoint may still describe the previous snapshot and its query."""
+    """A marker records a snapshot's progress, but not the query from `mnc snapshot --where`.
+
+    After a crash, mnc normally takes the query from the position saved in the checkpoint. If that
+    position lags and still describes an earlier snapshot, the query comes from the pending request.
+    """
     previous = _QUIET.begin(Snapshot(token(5), where='{"a":1}', request=6))
     marked = _QUIET.begin(Snapshot(token(6), where=UNKNOWN_QUERY, request=7))
     asked = Requests(snapshot=SnapshotRequest(7, where='{"b":2}'))

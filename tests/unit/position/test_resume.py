@@ -43,7 +43,11 @@ _checkpoints = st.builds(
 def test_a_checkpoint_ahead_of_the_marker_is_used_only_if_no_change_lies_between_them(
     reached, copy, expected
 ):
-    """Otherwise, changes that the stream has lost would never be published again."""
+    """A checkpoint may be ahead because the collection was idle, or because the stream lost events.
+
+    In the first case, mnc resumes from the checkpoint. In the second, it resumes from the marker,
+    so that the lost events are published again.
+    """
     assert resume_from(reached and marked(reached), copy and saved(copy)) == expected
 
 
@@ -51,20 +55,32 @@ def test_a_checkpoint_ahead_of_the_marker_is_used_only_if_no_change_lies_between
 def test_a_legacy_checkpoint_is_used_only_if_it_has_the_markers_sequence_number(
     stream_seq, expected
 ):
-    """Older versions of mnc didn't record since when a collection had been without changes."""
+    """A checkpoint that is ahead of the marker is safe to resume from if no change lies in between.
+
+    Checkpoints from older versions of mnc don't record that. So mnc trusts one only if it refers to
+    the stream's current marker, and otherwise resumes from the marker.
+    """
     copy = CheckpointWithoutRecord(position=Position(token=token(5)), stream_seq=stream_seq)
     reached = resume_from(marked(checkpoint(3, stream_seq=9)), copy)
     assert reached == checkpoint(expected, stream_seq=9)
 
 
 def test_the_checkpoint_takes_precedence_over_an_older_event_left_in_a_work_queue():
-    """Consumers may have removed later events, and those must not be published again."""
+    """A work-queue stream deletes consumed messages, so the newest events may already be gone.
+
+    If event 3 is left and the checkpoint is at event 5, resuming from event 3 would publish events
+    4 and 5 twice.
+    """
     left_over = LowerBound(position=Position(token=token(3)), stream_seq=0)
     assert resume_from(left_over, saved(checkpoint(5, stream_seq=9))) == checkpoint(5, stream_seq=0)
 
 
 def test_a_snapshot_in_progress_continues_even_if_the_checkpoint_is_further_ahead():
-    """A second connector that shares the checkpoints may have completed its own snapshot."""
+    """The marker shows an unfinished snapshot, but the checkpoint has a later position without one.
+
+    A second connector that shares the checkpoint collection may have written that checkpoint.
+    Resuming from it would leave this stream without the snapshot's remaining documents.
+    """
     begun = checkpoint(3, stream_seq=9)
     begun = replace(begun, position=begun.position.begin(Snapshot(token(3))))
     assert resume_from(marked(begun), saved(idle(3, 5))) == begun
@@ -98,9 +114,10 @@ def test_resuming_uses_the_markers_sequence_number_and_never_starts_before_the_m
 def test_a_position_lost_from_the_oplog_restarts_from_now_with_a_snapshot_if_needed(
     under_way, policy, after
 ):
-    """A snapshot is taken if the policy requires one, or a snapshot or rewind was under way.
+    """If a position has left the oplog, MONGO_ON_HISTORY_LOST can let mnc continue from now.
 
-    A rewind that hadn't published anything needs no snapshot. The ownership epoch never changes.
+    The value `snapshot` always starts a new snapshot. With `now`, an unfinished snapshot continues,
+    and an unfinished `mnc rewind` is replaced by a snapshot if it has republished any old changes.
     """
     lost = checkpoint(3, stream_seq=9, epoch=2).position
     fresh = replace(lost, token=token(5), quiet_since=token(3))

@@ -768,14 +768,21 @@ _ROWS = {
 
 @pytest.mark.parametrize("row", _ROWS.values(), ids=_ROWS)
 def test_each_combination_of_marker_and_checkpoint_yields_the_expected_startup_steps(row):
-    """A missing step, or two in the wrong order, would lose or duplicate events after a crash."""
+    """A starting lane uses the stored marker and checkpoint to plan what to write and report.
+
+    Each case lists the stored state and the expected plan. A missing step, or two in the wrong
+    order, would lose or duplicate events after a crash.
+    """
     usual = {} if _HAS_REMOVED in row.answers else {_HAS_REMOVED: False}
     assert planned(plan_start, row, usual) == (row.plan, list(row.answers))
 
 
 @pytest.mark.parametrize("position", [at(5), _COPYING, _REWINDING])
 def test_changing_the_filters_starts_a_snapshot_from_the_first_document(position):
-    """Even a snapshot in progress restarts, because it selected documents with the old filter."""
+    """With automatic snapshots, a change to which documents are published starts a new snapshot.
+
+    Even a snapshot in progress restarts, because it selected its documents with the old filter.
+    """
     policy = {"filter_digest": "filter:new", "lost_history": "when_needed"}
     row = Row(Stored(stream_at(position), saved_at(position)), (), _NEW_GENERATION, policy)
     (_, run), _ = planned(plan_start, row, {})

@@ -32,7 +32,11 @@ _PURGED = StreamHistory(created_s=10, last_seq=90, expired_until_s=-math.inf, id
 def test_a_replaced_stream_counts_as_data_loss_but_a_purge_or_expiry_does_not(
     stream, is_lost, until_s
 ):
-    """A purge can instead cause duplicates, if messages were stored after the last checkpoint."""
+    """At startup, the stream has none of a collection's messages, although some were published.
+
+    If the stream was recreated, mnc reports lost events. After a purge, it warns of duplicates
+    instead if messages were stored after the checkpoint, because it resumes from that checkpoint.
+    """
     history = _PURGED._replace(**stream)
     assert has_lost_events(_SAVED, history) == is_lost
     assert repeats_until_s(_SAVED, history) == until_s

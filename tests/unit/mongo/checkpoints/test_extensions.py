@@ -44,6 +44,10 @@ class _Document:
 def test_one_small_document_advances_the_checkpoints_of_twenty_thousand_idle_collections(
     saves, max_bytes
 ):
+    """Instead of updating each idle collection's checkpoint, mnc writes one shared document.
+
+    That document lists the checkpoints in compressed form, with the position they have all reached.
+    """
     document, writer = _Document(), ExtensionWriter()
     process = writer.new_serial().partition(":")[0]
     serials = [f"{process}:{it}" for it in random.Random(1).sample(range(saves), 20_000)]
@@ -62,9 +66,10 @@ def test_a_delayed_write_does_not_move_an_idle_collections_checkpoint_backwards(
 
 
 def test_obsolete_checkpoint_extensions_are_removed():
-    """An extension records that a collection has been idle since its checkpoint was saved.
+    """An extension is an entry in a shared document that advances an idle collection's checkpoint.
 
-    The extension is obsolete once that checkpoint has been overwritten.
+    It applies to one saved version of the checkpoint. Once that version is overwritten, the next
+    write of the shared document removes the entry, even if a crashed instance had added it.
     """
     document, crashed, writer = _Document(), ExtensionWriter(), ExtensionWriter()
     obsolete = [crashed.new_serial(), writer.new_serial()]
@@ -77,7 +82,11 @@ def test_obsolete_checkpoint_extensions_are_removed():
 
 
 def test_a_delayed_cleanup_keeps_checkpoint_progress_that_was_written_in_the_meantime():
-    """One process plans to delete an obsolete entry and freezes; the owner then updates it."""
+    """Each instance records its idle collections' positions in its own entry of a shared document.
+
+    Instance A decides to delete B's outdated entry, and freezes. B then stores a new position in
+    that entry. When A's delete finally arrives, it must have no effect.
+    """
     document, owner, frozen = _Document(), ExtensionWriter(), ExtensionWriter()
     document.write(document.plan(owner, [owner.new_serial()], 5))
     late = document.plan(frozen, [frozen.new_serial()], 5)
@@ -98,6 +107,10 @@ def test_a_delayed_cleanup_keeps_checkpoint_progress_that_was_written_in_the_mea
     ],
 )
 def test_a_corrupt_checkpoint_extension_is_ignored(entries):
-    """An extension only advances an idle checkpoint, so the saved checkpoint is a safe fallback."""
+    """An extension is an entry in a shared document that advances an idle collection's checkpoint.
+
+    If the entry is unreadable, mnc uses the checkpoint's own, earlier position, which skips
+    nothing.
+    """
     checkpoint = {"record": {"serial": "a:1"}}
     assert Extensions({"extensionsByProcess": entries}).apply(checkpoint) == checkpoint

@@ -42,7 +42,10 @@ async def test_a_failed_srv_lookup_is_retried_on_each_health_check(monkeypatch):
 
 
 def test_resetting_connection_pools_tolerates_a_member_discovered_at_the_same_time(monkeypatch):
-    """The new member's pool is skipped, because it has no old connections."""
+    """PyMongo may add a replica set member while mnc is looping over the members' connection pools.
+
+    The loop must not fail. It skips the new member's pool, which has no old connections to close.
+    """
     connection = MongoConnection("mongodb://a/shop", app_name="test")
     renewed, servers = [], {}
 

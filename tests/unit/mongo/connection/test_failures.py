@@ -93,7 +93,10 @@ def test_a_rejected_checkpoint_write_is_not_treated_as_an_outage(code):
 
 
 def test_a_duplicate_id_error_is_not_mistaken_for_a_lost_resume_position():
-    """MongoDB uses code 280 for both errors. The documents that it quotes must not be shown."""
+    """MongoDB uses code 280 both for a lost position and for two documents with the same `_id`.
+
+    In the second case, MongoDB's message quotes the documents, so mnc's error must not repeat it.
+    """
     text = f"found more than one document matching {{ _id: 1 }} [{_SECRET}, {_SECRET}]"
     error = source_error(OperationFailure(text, 280, {"codeName": "ChangeStreamFatalError"}))
     assert type(error) is SourceRefusedError
@@ -112,7 +115,10 @@ def test_a_duplicate_id_error_is_not_mistaken_for_a_lost_resume_position():
     ],
 )
 def test_a_removed_shard_error_is_reported_as_a_lost_resume_position(refused):
-    """The message names the cause and doesn't suggest a larger oplog, which wouldn't help."""
+    """A change stream can't resume from a time before one of the cluster's shards was removed.
+
+    The error names that cause, and doesn't suggest a larger oplog, which wouldn't help.
+    """
     error = source_error(_raw(refused))
     assert type(error) is PositionLostError
     assert "a shard was removed" in error.message
@@ -123,7 +129,11 @@ def test_a_removed_shard_error_is_reported_as_a_lost_resume_position(refused):
 @pytest.mark.parametrize("meaning", [source_error, checkpoint_error])
 @pytest.mark.parametrize(("reply", "backoff_s"), [({}, 0.8), ({"baseBackoffMS": 500}, 4.0)])
 def test_a_server_overload_error_sets_the_retry_backoff(meaning, reply, backoff_s):
-    """The backoff continues from the driver's own retries, and honours `baseBackoffMS`."""
+    """If MongoDB reports that it is overloaded, mnc waits before it retries.
+
+    PyMongo has already retried with growing delays, so mnc waits eight times the base delay. The
+    base is 100 ms, unless the server's reply has a `baseBackoffMS`.
+    """
     labels = ["SystemOverloadedError", "RetryableError"]
     refused = OperationFailure(_SECRET, 462, {"errorLabels": labels, **reply})
     assert meaning(refused).backoff_s == backoff_s

@@ -66,14 +66,20 @@ def test_the_nearest_member_that_matches_the_read_preference_is_chosen(preferenc
 
 
 def test_all_readers_choose_the_same_member_when_latencies_are_similar():
-    """A snapshot would have to wait if its member lagged behind the change stream's member."""
+    """Change streams and snapshots each pick a replica set member, and should pick the same one.
+
+    A snapshot would have to wait if its member lagged behind the change stream's member.
+    """
     for ways_s in ((0.001, 0.002), (0.002, 0.001)):
         near = [member(name, rtt_s=rtt_s) for name, rtt_s in zip("bc", ways_s, strict=True)]
         assert chosen(ReadMember(Secondary()), known(PRIMARY, *near)) == "b"
 
 
 def test_a_reader_keeps_its_member_when_another_member_becomes_nearer():
-    """A cursor exists only on the member that opened it, and latencies fluctuate constantly."""
+    """`mnc` keeps reading from a replica set member even if another one now has a lower latency.
+
+    Switching would mean reopening the cursor, and latencies fluctuate constantly.
+    """
     read = ReadMember(Secondary())
     assert chosen(read, known(PRIMARY, member("b"), member("c", rtt_s=0.1))) == "b"
     nearer = known(PRIMARY, member("b", rtt_s=0.1), member("c"))
@@ -91,7 +97,10 @@ def test_a_reader_keeps_its_member_when_another_member_becomes_nearer():
     ids=["gone", "primary", "late"],
 )
 def test_a_reader_leaves_a_secondary_that_disappears_lags_or_becomes_primary(members):
-    """Switching to another secondary keeps events flowing and keeps the load off the primary."""
+    """With the read preference `secondary`, mnc then moves its reads to another secondary.
+
+    That keeps events flowing, and keeps the load off the primary.
+    """
     read = ReadMember(Secondary())
     assert chosen(read, known(PRIMARY, member("b"))) == "b"
     topology = known(*members)
@@ -112,7 +121,10 @@ def test_a_reader_leaves_a_secondary_that_disappears_lags_or_becomes_primary(mem
 def test_a_member_that_stops_matching_the_read_preference_is_dropped_even_if_no_other_matches(
     preference, chosen_from, left
 ):
-    """If mnc kept reading a former primary, the loss of the majority would go unnoticed."""
+    """For example, with the read preference `primary`, mnc stops reading a primary that steps down.
+
+    If mnc kept reading that member, it wouldn't notice that the replica set has lost its majority.
+    """
     read = ReadMember(preference)
     chosen(read, chosen_from)
     assert read.has_better(left)
@@ -161,7 +173,11 @@ def test_secondary_preferred_falls_back_to_the_primary_while_the_secondary_lags(
 
 @pytest.mark.parametrize(("preference", "names"), [(Primary(), "abc"), (Secondary(), "bca")])
 def test_every_member_is_tried_when_the_preferred_member_lacks_oplog_history(preference, names):
-    """A member that has just joined has a short oplog, even if it is the primary."""
+    """`mnc` reports a position as lost only if no replica set member still has it in its oplog.
+
+    A member that has just joined has a short oplog, even if it is the primary. After catching up on
+    another member, mnc returns to the preferred one.
+    """
     read = ReadMember(preference)
     topology = known(PRIMARY, member("b"), member("c"))
     first, second, third = names
@@ -176,7 +192,11 @@ def test_every_member_is_tried_when_the_preferred_member_lacks_oplog_history(pre
 
 
 def test_the_member_that_is_missing_the_fewest_changes_is_chosen():
-    """Every member may lack some pre- and post-images, so the reader tries all and picks one."""
+    """A resynced replica set member lacks the pre- and post-images of earlier changes.
+
+    If every member lacks some of the images that mnc needs, mnc tries each member in turn, and then
+    reads from the one that lacks the smallest share.
+    """
     read = ReadMember(Primary())
     topology = known(PRIMARY, member("b"), member("c"))
     assert chosen(read, topology) == "a"
@@ -187,7 +207,10 @@ def test_the_member_that_is_missing_the_fewest_changes_is_chosen():
 
 
 def test_missing_history_on_a_sharded_cluster_is_retried_with_secondary_preferred():
-    """A mongos forwards the read preference, so the retry reaches other members of the shards."""
+    """If a shard's primary no longer has the resume position in its oplog, a secondary still may.
+
+    mnc can't pick a member behind a mongos, so it retries with a different read preference.
+    """
     hello = {"ok": 1, "msg": "isdbgrid", "maxWireVersion": 21}
     router = ServerDescription(("a", 1), Hello(hello), 0.001)
     settings = TopologySettings()

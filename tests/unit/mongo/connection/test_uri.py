@@ -128,7 +128,10 @@ def test_a_missing_invalid_or_internal_database_name_is_rejected(path, database,
     ],
 )
 def test_a_rotated_uri_must_be_for_the_same_database(tmp_path, rotated, said):
-    """Subjects and checkpoints depend on the database, so changing it takes a restart."""
+    """`mnc` rereads MONGO_URI_FILE while running, for example to pick up a new password.
+
+    Subjects and checkpoints depend on the database, so changing the database takes a restart.
+    """
     secret = tmp_path / "uri"
     secret.write_text("mongodb://u:old@h/shop")
     settings = load_settings({**_WATCHED, "MONGO_URI_FILE": str(secret)})

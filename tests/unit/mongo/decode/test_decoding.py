@@ -99,7 +99,10 @@ _TWICE = _insert(raw_int(b"size", 1), raw_int(b"size", 2))
 
 
 def test_only_the_start_of_a_long_reply_is_checked_for_duplicate_fields(monkeypatch):
-    """If the first events do have a duplicate field name, the rest of the reply is checked too."""
+    """Searching BSON for repeated field names is slow, so mnc samples the first events of a reply.
+
+    If the sample has a repeated name, the rest of MongoDB's reply is checked too.
+    """
     encoded = []
     encode = bson.encode
 
@@ -182,7 +185,11 @@ def decoded_sizes(monkeypatch):
 @pytest.mark.parametrize("name", _LARGE)
 @pytest.mark.slow
 def test_a_large_document_is_decoded_in_chunks(name, decoded_sizes):
-    """Each call to `bson.decode` gets about RUN_BYTES at most, and the field order is preserved."""
+    """Decoding a huge BSON document in one call would hold the GIL and stall other threads.
+
+    So each call to `bson.decode` gets about one chunk (RUN_BYTES) at most. The result has the same
+    fields in the same order.
+    """
     raw = bson.encode(_LARGE[name]())
     assert len(raw) > 2 * RUN_BYTES
     assert bson.encode(_decode(raw)) == raw
@@ -208,7 +215,7 @@ def test_decoding_a_long_array_makes_no_python_call_per_element(name):
 
 
 def test_a_document_within_the_chunk_size_is_decoded_in_one_call(decoded_sizes):
-    """A document of exactly RUN_BYTES, the chunk size, is not split."""
+    """`mnc` decodes large BSON documents in chunks, but doesn't split one that fits a chunk."""
     raw = bson.encode({"text": "x" * (RUN_BYTES - 16)})
     assert len(raw) == RUN_BYTES
     _decode(raw)
@@ -266,7 +273,10 @@ _REFERENCE = (raw_int(b"n", 1), raw_string(b"$ref", b"users"), raw_int(b"$id", 7
     ],
 )
 def test_chunked_decoding_matches_pymongo_for_unusual_bson(raw):
-    """Other drivers write such BSON, and a payload must not depend on whether it was chunked."""
+    """`mnc` decodes large documents piece by piece, which must give the same result as PyMongo.
+
+    That includes BSON that PyMongo itself never writes, but other drivers do.
+    """
     expected = bson.decode(raw, DECODED_LIKE_CAPTURE)
     for run_bytes in (0, 1, 20):
         decoded = _decode(raw, run_bytes)
@@ -309,7 +319,11 @@ def test_a_malformed_subtype_2_binary_keeps_its_bytes(data):
 
 
 def test_duplicate_and_reserved_field_names_are_detected_in_nested_documents():
-    """A reserved name such as `$date` would be read as a type. A real DBRef is not flagged."""
+    """`mnc` flags documents that JSON can't represent faithfully, however deep the offending field.
+
+    For example, a consumer would read a field named `$date` as an Extended JSON date. The `$ref`
+    and `$id` of a real DBRef are not flagged.
+    """
     twice = raw_document(raw_int(b"a", 1), raw_int(b"a", 2))
     inner = {
         "document": b"\x03d\x00" + twice,

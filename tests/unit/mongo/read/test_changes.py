@@ -64,7 +64,11 @@ def _update(token, **fields):
 
 
 def test_an_oversized_event_read_field_by_field_gets_no_fields_from_other_events():
-    """Between the reads, an earlier event may start to match the user's filter and come first."""
+    """An event over 16 MiB is fetched in parts, by reopening the change stream per large field.
+
+    Between two reads, an earlier event may start to match the user's filter and be returned first.
+    That event's fields must not end up in the oversized event.
+    """
     event = _update("2", fullDocument={"n": 2}, updateDescription={"n": 2})
     server = _Oplog([event], [_update("1", fullDocument={"n": 1}), event])
     reply = read_large_event(server.cursor, [])
@@ -73,7 +77,11 @@ def test_an_oversized_event_read_field_by_field_gets_no_fields_from_other_events
 
 
 def test_reading_an_oversized_event_fails_if_it_stops_matching_the_filter_midway():
-    """The event is read field by field, and a partially read event must never be returned."""
+    """An event over 16 MiB is fetched in parts, by reopening the change stream per large field.
+
+    If the user's filter no longer matches the event on a later read, mnc raises an error instead of
+    returning an incomplete event.
+    """
     event = _update("1", fullDocument={"n": 1})
     server = _Oplog([event], [_update("2", fullDocument={"n": 2})])
     with pytest.raises(NetworkTimeout):
@@ -106,7 +114,11 @@ _INDEX = {"operationDescription": {"indexes": [{"name": "name_1"}]}}
 def test_an_index_event_is_a_duplicate_only_if_it_equals_the_event_just_before_it(
     before, is_repeated
 ):
-    """Each shard reports the same index operation. Later events don't affect the comparison."""
+    """Every shard emits its own event for one `createIndexes`, and mnc publishes only the first.
+
+    If the index was dropped in between, a second identical event is a new operation, not a
+    duplicate.
+    """
     events = [
         *before,
         _index_event(3, "createIndexes", **_INDEX),
@@ -193,9 +205,10 @@ def _read(server, *events, is_raw=True):
 
 @pytest.mark.parametrize("is_raw", [True, False])
 def test_a_delete_on_a_sharded_cluster_becomes_a_replace_if_the_document_still_exists(is_raw):
-    """The document has only moved to another shard. Updates get the moved document as well.
+    """MongoDB emits a `delete` when a shard key update moves a document to another shard.
 
-    The correction applies both to raw replies and to the decoded replies for oversized events.
+    Consumers would remove a document that still exists, so mnc looks it up by `_id` and publishes
+    it. Likewise, an update whose `fullDocument` is null because of the move gets the document.
     """
     delete, gone = _event(1, "delete"), _event(2, "delete")
     update, late = _event(1, "update", fullDocument=None), _event(2, "update", fullDocument=None)
@@ -210,7 +223,11 @@ def test_a_delete_on_a_sharded_cluster_becomes_a_replace_if_the_document_still_e
 
 
 def test_the_lookup_of_documents_moved_between_shards_waits_for_the_latest_events_time():
-    """A lagging server would not find a moved document, and consumers would then delete it."""
+    """After a `delete` on a sharded cluster, mnc checks whether the document only changed shards.
+
+    The query's `afterClusterTime` is that of the batch's last event. A lagging server might
+    otherwise miss the moved document, and consumers would then delete it.
+    """
     first, last = _event(1, "delete"), _event(2, "delete")
     server = _LaggingServer(2, since=ResumeToken(last["_id"]["_data"]).cluster_time)
     found, _ = _read(server, first, last)
@@ -218,14 +235,23 @@ def test_the_lookup_of_documents_moved_between_shards_waits_for_the_latest_event
 
 
 def test_a_document_that_changed_shards_before_a_resharding_is_not_published_as_deleted():
-    """The shard key is now `_id`, so only the event's old key shows that a move was possible."""
+    """MongoDB emits a `delete` when a document changes shards, so mnc checks if it still exists.
+
+    The check is unnecessary if the shard key is the immutable `_id`. But here the collection was
+    resharded to `_id` only after the event, as the old shard key in the event's `documentKey`
+    shows.
+    """
     without_key = _event(2, "delete", documentKey={"_id": 2})
     found, _ = _read(_ReshardedServer(1), _event(1, "delete"), without_key)
     assert found == [("replace", {"_id": 1, "text": "x"}), ("delete", None)]
 
 
 def test_a_document_of_almost_16_mib_is_looked_up_after_moving_between_shards():
-    """The lookup of a single document can't be split, so retrying would block all later events."""
+    """MongoDB emits a `delete` when a document changes shards, so mnc fetches the document by id.
+
+    If a query's result is too large, mnc retries with fewer ids. A single huge document must be
+    accepted, or the retries would never end and would block all later events.
+    """
     text = "x" * (16 * 1024 * 1024 - 1000)
     ((operation, document),), _ = _read(_Server(1, text=text), _event(1, "delete"))
     assert (operation, len(document["text"])) == ("replace", len(text))
@@ -233,7 +259,10 @@ def test_a_document_of_almost_16_mib_is_looked_up_after_moving_between_shards():
 
 @pytest.mark.parametrize("size_bytes", [4000, 100_000])
 def test_the_lookup_of_documents_moved_between_shards_handles_large_ids_and_documents(size_bytes):
-    """PyMongo represents raw BSON differently once it reaches 4 KB."""
+    """MongoDB emits a `delete` when a document changes shards, so mnc fetches the document by id.
+
+    The test uses sizes below and above 4 KB, where PyMongo changes how it represents raw BSON.
+    """
     key, text = size_bytes * "k", size_bytes * "x"
     found, _ = _read(_Server(key, 1, text=text), _event(key, "delete"), _event(1, "delete"))
     assert found == [("replace", {"_id": each, "text": text}) for each in (key, 1)]
@@ -253,7 +282,11 @@ def test_the_lookup_of_documents_moved_between_shards_handles_large_ids_and_docu
 def test_out_of_range_dates_and_invalid_utf8_do_not_break_events_from_a_sharded_cluster(
     value, place
 ):
-    """MongoDB stores such values, and mnc also publishes them when they come from a replica set."""
+    """On a sharded cluster, mnc inspects each `delete` to see if the document only changed shards.
+
+    That extra step must accept every value that MongoDB can store, even one that Python's
+    `datetime` or a strict UTF-8 decoder would reject.
+    """
     fields = {"documentKey": {"key": value, "_id": 1}} if place == "shard key" else {"own": value}
     raw = bson.encode(_event(1, "delete", **fields)).replace(b": ??", b": \xff\xfe")
     found, _ = _read(_Server(1), RawBSONDocument(raw))
@@ -261,7 +294,11 @@ def test_out_of_range_dates_and_invalid_utf8_do_not_break_events_from_a_sharded_
 
 
 def test_a_reply_is_split_if_its_looked_up_documents_are_too_large_together():
-    """Each part has the resume token of its last event, so reading can continue from there."""
+    """`mnc` fetches documents that have changed shards, and adds them to a batch of change events.
+
+    With five documents of 4 MB, the batch is passed on in several parts. Each part has the resume
+    token of its last event, so reading can continue from there.
+    """
     events = [_event(number, "delete") for number in range(5)]
     insert = _event(5, "insert", is_marked=False, fullDocument={"_id": 5})
     text = "x" * 4_000_000
@@ -273,7 +310,10 @@ def test_a_reply_is_split_if_its_looked_up_documents_are_too_large_together():
 
 
 def test_the_pipeline_gets_no_sharding_stages_on_a_replica_set():
-    """Without shards, documents can't move, so no events need to be flagged for a lookup."""
+    """On a sharded cluster, mnc adds a change stream stage to spot documents that changed shards.
+
+    A replica set has no shards, so its aggregation pipeline stays unchanged.
+    """
     stages = [{"$match": {"operationType": "insert"}}]
     sharded = ShardedEvents(_Server(is_sharded=False), CaptureOptions())
     assert sharded.marking(stages, is_looked_up=True) is stages
@@ -287,7 +327,10 @@ def _failure(index, code):
 
 
 def test_a_duplicate_key_error_in_a_bulk_checkpoint_write_is_not_a_failure():
-    """A duplicate key means that a newer checkpoint exists. Other errors fail only one write."""
+    """A checkpoint's conditional upsert gets a duplicate key error if a newer checkpoint exists.
+
+    Nothing needs to be saved then. Any other write error fails only the checkpoint that caused it.
+    """
     error = BulkWriteError({"writeErrors": [_failure(0, 11000), _failure(2, 121)]})
     first, second, third = _errors(error, count=3)
     assert (first, second) == (None, None)

@@ -21,14 +21,20 @@ def _namespaces(count):
 
 
 async def test_a_misspelt_hidden_field_is_detected_even_in_the_last_of_many_collections():
-    """If the typo went unnoticed, the field that was meant to be hidden would be published."""
+    """`mnc check` verifies that the fields configured to be hidden from events exist in MongoDB.
+
+    If a typo such as `pasword` went unnoticed, the real `password` field would be published.
+    """
     *others, last = _namespaces(100)
     fields = dict.fromkeys(others, ("email",)) | {last: ("email", "pasword")}
     assert await find_fields(_Collections("email"), fields) == {"email": True, "pasword": False}
 
 
 async def test_checking_whether_a_hidden_field_exists_takes_a_bounded_number_of_queries():
-    """With thousands of collections, `mnc check` would otherwise sample every one of them."""
+    """`mnc check` samples collections to find typos in the list of fields to hide from events.
+
+    For a field that none of 1,000 collections has, the search stops after 40 queries.
+    """
     collections = _Collections()
     await find_fields(collections, dict.fromkeys(_namespaces(1000), ("pasword",)))
     assert collections.queries == 40

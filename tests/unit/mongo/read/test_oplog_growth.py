@@ -24,7 +24,11 @@ from mnc.mongo.read.oplog_growth import OplogGrowth, OplogSize
 def test_the_oplog_window_is_forecast_from_the_write_rate_after_the_resume_position(
     used_by_time, details, window_s
 ):
-    """A position leaves the oplog once later entries fill it, so earlier writes don't matter."""
+    """For an oplog that isn't full yet, mnc estimates how long a position will stay resumable.
+
+    The position is lost once the writes after it fill the whole oplog. So a large import before the
+    position doesn't shorten the estimate, but one after the position does.
+    """
     growth = OplogGrowth()
     for now_s, used_bytes in used_by_time.items():
         growth.add(OplogSize(used_bytes, 1000, **details), now_s)

@@ -29,7 +29,11 @@ def removals_with(monkeypatch):
 
 
 def test_polling_detects_a_shard_that_was_added_and_then_removed_again(removals_with):
-    """The shard may have unread events, so the cursor isn't reopened before the removal's time."""
+    """`mnc` lists the shards periodically, so it notices even a shard that existed only briefly.
+
+    An open change stream cursor still reads a removed shard, but a new cursor would miss that
+    shard's events. So mnc keeps its cursor until it has read past the time of the removal.
+    """
     removals = removals_with(("ab", 10), ("abc", 20), ("ab", 30), ("ab", 40))
     assert removals.may_reopen_at(_at(10))
     removals.poll()
@@ -39,7 +43,11 @@ def test_polling_detects_a_shard_that_was_added_and_then_removed_again(removals_
 
 
 def test_a_failed_shard_listing_blocks_reopening_the_cursor_until_a_listing_succeeds(removals_with):
-    """One timeout at startup must not permanently disable the detection of removed shards."""
+    """Before reopening a change stream by choice, mnc lists the shards to see if one was removed.
+
+    A new cursor would miss a removed shard's unread events, so mnc keeps the old cursor if the
+    listing fails. Later listings must work normally, and still detect a removal.
+    """
     removals = removals_with(None, ("ab", 20), ("a", 30))
     assert not removals.may_reopen_at(_at(10))
     assert not removals.has_removal_after(_at(10))
@@ -48,5 +56,9 @@ def test_a_failed_shard_listing_blocks_reopening_the_cursor_until_a_listing_succ
 
 
 def test_losing_a_cursor_that_still_reads_a_removed_shard_is_reported_as_a_lost_position():
-    """A retry would silently omit that shard's events on MongoDB 6.0 and 7.0."""
+    """Only a change stream cursor opened before a shard's removal can read that shard's events.
+
+    If that cursor fails, mnc must not simply open a new one, which on MongoDB 6.0 and 7.0 would
+    silently omit those events.
+    """
     assert isinstance(failures.source_error(failures.RemovedShardError()), PositionLostError)

@@ -61,7 +61,11 @@ _EVENTS = st.builds(
 
 @given(st.lists(_EVENTS, max_size=6))
 def test_c_and_python_find_the_same_updates_that_need_a_document_lookup(raws):
-    """Adjacent events may differ only in their database, collection name or collection UUID."""
+    """`mnc` scans raw change events for updates, to fetch their full documents in one query.
+
+    The scanner's C and Python versions must agree, even if adjacent events differ only in their
+    database, collection name or collection UUID.
+    """
     events = Events.of(raws)
     assert _compiled(events) == search_updates(events, _FIELD)
 
@@ -78,7 +82,11 @@ def test_c_and_python_find_the_same_updates_that_need_a_document_lookup(raws):
     ],
 )
 def test_an_update_event_with_an_unknown_layout_is_rejected_for_bulk_lookup(fields):
-    """Both C and Python decline the event, which leaves the document lookup to MongoDB."""
+    """To fetch many updated documents in one query, mnc reads each event's collection and `_id`.
+
+    If an event has an unexpected form, such as a `documentKey` without `_id`, both the C and the
+    Python code give up. mnc then relies on MongoDB's `updateLookup`.
+    """
     events = Events.of([_update(), _update(**fields)])
     assert _compiled(events) is None
     with pytest.raises(CannotLookUpError):
@@ -86,12 +94,20 @@ def test_an_update_event_with_an_unknown_layout_is_rejected_for_bulk_lookup(fiel
 
 
 def test_the_c_scanner_declines_a_resume_token_truncated_within_its_collection_uuid():
+    """The C code that finds updates in raw BSON reads the collection's UUID from the resume token.
+
+    If the token ends in the middle of the UUID, the C code returns None instead of a result.
+    """
     assert _compiled(Events.of([_update(_id={"_data": _token()["_data"][:50]})])) is None
 
 
 @given(st.randoms(use_true_random=False), _EVENTS)
 def test_the_c_scanner_returns_no_wrong_field_offsets_for_corrupt_events(rng, raw):
-    """Under the sanitizers, this test also detects reads outside the reply's buffer."""
+    """C code finds the offset of `fullDocument` in raw updates, so mnc can insert the document.
+
+    For randomly corrupted BSON, any offset that it returns must still point to that field. In a
+    build with AddressSanitizer, the test also detects out-of-bounds reads.
+    """
     array = b"\x030\x00" + damaged(raw, rng)
     for begin, at, end, *_ in find_updates(array, 0, len(array), _FIELD) or ():
         assert array[begin:end].startswith(_FIELD, at - begin)

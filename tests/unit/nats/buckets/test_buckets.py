@@ -53,7 +53,11 @@ def _of_earlier_version(**changes):
 
 
 def test_a_new_kv_bucket_has_the_replica_count_of_its_stream_and_needs_no_update():
-    """The bucket sources the stream from the given sequence number; replanning changes nothing."""
+    """A key-value bucket that mnc has just created passes mnc's next check of its config.
+
+    NATS fills the bucket by copying ("sourcing") events from the event stream, starting at the
+    sequence number that mnc has configured.
+    """
     found = _created()
     assert found.config.fields["num_replicas"] == 3
     assert copied_from(found) == 5
@@ -74,7 +78,12 @@ def test_a_new_kv_bucket_has_the_replica_count_of_its_stream_and_needs_no_update
     ids=["another stream", "made again", "cut off", "of an earlier version", "made by hand"],
 )
 def test_a_kv_bucket_with_a_wrong_or_missing_source_gets_a_new_source_config(found, events, wanted):
-    """The config must differ from all earlier ones, or nats-server would resume an old source."""
+    """NATS fills a key-value bucket from the event stream named in the bucket's `sources` config.
+
+    When mnc repairs that config, the result must differ from all earlier versions. Otherwise
+    nats-server would keep copying from the offset that it remembers, which may belong to a stream
+    that has since been recreated.
+    """
     events = replace(events, config=events.config.with_fields(name=wanted.stream))
     sources = [found.config.fields.get("sources")]
     for _ in range(3):
@@ -92,7 +101,11 @@ def test_a_kv_bucket_with_a_wrong_or_missing_source_gets_a_new_source_config(fou
 
 
 def test_updating_a_kv_bucket_from_an_earlier_mnc_version_is_optional():
-    """The update enables message TTLs, and replaces the source only if there are large payloads."""
+    """A key-value bucket from an older mnc still works, so its config update isn't mandatory.
+
+    The update enables message TTLs. It also refills the bucket if oversized documents were put in
+    the object store, because older versions let those documents expire.
+    """
     found = _of_earlier_version()
     plan = plan_bucket(_WANTED, found, _EVENTS, generation=_generation(71))
     assert not plan.is_needed
@@ -107,7 +120,10 @@ def test_updating_a_kv_bucket_from_an_earlier_mnc_version_is_optional():
     "limits", [{"max_age": 5}, {"max_msgs": 10}, {"max_msg_size": 100}, {"discard": "old"}]
 )
 def test_limits_that_could_drop_documents_are_removed_from_a_kv_bucket(limits):
-    """Settings such as `max_age` and `max_msgs` are reset, and the bucket keeps its source."""
+    """A key-value bucket must hold every document, so mnc resets `max_age`, `max_msgs` and so on.
+
+    The rest of the bucket's config stays unchanged.
+    """
     found = _created(**limits)
     plan = plan_bucket(_WANTED, found, _EVENTS, generation=_generation(71))
     assert plan.is_needed
@@ -140,7 +156,11 @@ def test_a_kv_bucket_that_holds_unrelated_data_is_not_modified(found, reason):
 
 
 def test_a_running_connector_does_not_take_a_kv_bucket_back_from_another_connector():
-    """A connector points a bucket at its own stream only at startup, so two never fight over it."""
+    """Two connectors with different streams are configured to fill the same key-value bucket.
+
+    A connector points the bucket at its own stream only at startup. If the other connector takes
+    the bucket later, the first reports an error, so the two don't keep undoing each other's config.
+    """
     found = _created()
     wanted = replace(_WANTED, stream="other")
     events = _events(name="other")
@@ -159,8 +179,12 @@ def test_a_running_connector_does_not_take_a_kv_bucket_back_from_another_connect
     ],
 )
 @pytest.mark.parametrize("found", [_created(), _of_earlier_version()])
-def test_a_kv_bucket_is_detached_from_a_stream_with_incompatible_settings(found, config):
-    """Work-queue retention is one such setting. Once it is fixed, the bucket is attached again."""
+def test_a_kv_bucket_stops_copying_from_a_stream_with_incompatible_settings(found, config):
+    """NATS fills a key-value bucket from the event stream, which some stream settings make unsafe.
+
+    With work-queue retention, for example, mnc removes the stream from the bucket's `sources` and
+    reports an error. Once the setting is fixed, mnc adds the stream again.
+    """
     events = _events(**config)
     plan = plan_bucket(_WANTED, None, events, generation=_generation(1))
     assert plan.config is None
@@ -176,7 +200,11 @@ def test_a_kv_bucket_is_detached_from_a_stream_with_incompatible_settings(found,
 
 
 def test_a_full_kv_bucket_is_detected_as_stuck():
-    """A bucket is stuck if events are pending, it stores none, and a large event wouldn't fit."""
+    """A key-value bucket that has reached its size limit stops copying events from the stream.
+
+    mnc concludes this if events are waiting, the bucket has stored nothing since the previous
+    check, and its free space is too small for a large event.
+    """
 
     def bucket(max_bytes=1000, last_seq=9, lag=3):
         state, source = {"bytes": 950, "last_seq": last_seq}, {"lag": lag, "active": 0}
@@ -251,17 +279,23 @@ def _last(seq, copied=0, *, key="1", payload=b"", **headers):
 def test_drop_and_snapshot_events_determine_whether_a_kv_bucket_is_complete(
     gone, begin, end, oldest, is_complete
 ):
-    """A bucket mirrors its whole collection after a full snapshot, or a drop that empties it.
+    """A key-value bucket is complete if it is known to hold every document of its collection.
 
-    Entries from before that snapshot or drop are obsolete. The bucket's current source began after
-    message 10, so earlier events can't prove that the bucket is complete.
+    That is the case after a finished snapshot, or after a drop, which leaves no documents. Older
+    entries are then obsolete. A snapshot or drop proves nothing if it dates from before the bucket
+    was last connected to the event stream (here, at message 10).
     """
     found = Boundaries.of(gone, begin, end, since=10)
     assert (found.oldest, found.is_complete) == (oldest, is_complete)
 
 
 def test_sourcing_progress_counts_only_events_from_the_buckets_current_source():
-    """An earlier source has unrelated sequence numbers, and a directly written message has none."""
+    """`mnc` works out how far NATS has copied the event stream into a key-value bucket.
+
+    Each copied message carries its sequence number in the event stream. Messages copied from a
+    previous stream have unrelated numbers, and messages written directly have none, so both are
+    ignored.
+    """
     found = Boundaries.of(
         _boundary(5, copied=900), _boundary(11, copied=7), _boundary(12), since=10
     )
@@ -270,9 +304,10 @@ def test_sourcing_progress_counts_only_events_from_the_buckets_current_source():
 
 @pytest.mark.parametrize("payload", [b"", b"hello", b"[1]", b'{"_id": 7}'])
 def test_only_a_real_drop_event_empties_a_kv_bucket(payload):
-    """Anyone can publish on the subject for drops, so a message without a token is ignored.
+    """When a collection is dropped, mnc removes all its documents from the key-value bucket.
 
-    A change event with a resume token in its payload is accepted, even without headers.
+    Any NATS client could publish on the subject for drops, so mnc ignores messages without a resume
+    token. A token in the payload is sufficient, even if the message has no headers.
     """
     found = Boundaries.of(_last(15, copied=7, payload=payload), None, None, since=10)
     assert (found.oldest, found.is_complete, found.copied) == (0, False, 7)
@@ -310,7 +345,11 @@ def _messages(*specs):
     ids=["others follow", "the newest stays", "the newest copied one stays", "no documents"],
 )
 def test_kv_tombstones_get_a_ttl_except_for_the_newest_sourced_message(specs, expected, note):
-    """After a restart, nats-server needs the newest sourced message to know where to resume."""
+    """`mnc` rewrites the tombstones in a key-value bucket with a TTL, so that they don't pile up.
+
+    The last message that NATS copied from the event stream is exempt: after a restart, nats-server
+    needs that message to know where to continue copying.
+    """
     messages = _messages(*specs)
     state, found = Expiring(), []
     for message in messages:  # as if each was a batch
@@ -326,12 +365,19 @@ def test_kv_tombstones_get_a_ttl_except_for_the_newest_sourced_message(specs, ex
 
 @pytest.mark.parametrize("note", [None, _last(5), _last(5, Mnc_Expiring="1 x")])
 def test_tombstone_expiry_starts_over_if_its_saved_progress_is_missing_or_corrupt(note):
-    """Without usable progress, mnc scans the key-value bucket again from the first message."""
+    """`mnc` scans a key-value bucket to give its tombstones a TTL, and saves how far it has got.
+
+    If that record is unusable, the scan starts again at the bucket's first message.
+    """
     assert Expiring.of(note, since=0) == Expiring()
 
 
 def test_tombstone_expiry_keeps_its_place_in_a_kv_bucket_when_the_source_changes():
-    """The bucket's sequence number stays valid, but the old source stream's number is reset."""
+    """`mnc` scans a key-value bucket to give its tombstones a TTL, and saves how far it has got.
+
+    The record has two sequence numbers: one in the bucket, and one in the event stream that fills
+    the bucket. If the bucket is switched to another stream, only the second number is reset.
+    """
     note = _last(5, Mnc_Expiring="4 900")
     assert Expiring.of(note, since=8) == Expiring(read=4, copied=0)
 
@@ -351,15 +397,19 @@ def _value(**fields):
     ids=["a document", "a deletion by mnc", "a delete marker", "ahead of the stream"],
 )
 def test_a_kv_bucket_that_is_ahead_of_its_stream_is_inconsistent(newest, expected):
-    """The bucket can only be ahead if the stream has lost messages or was recreated.
+    """A key-value bucket has a copy of event 51, but the stream that fills it ends at event 50.
 
-    A bucket whose newest message is a `MaxAge` delete marker from nats-server is inconsistent too.
+    So the stream has lost messages or was recreated. A bucket is also inconsistent if its newest
+    message is a tombstone that nats-server wrote because an event expired (`MaxAge`).
     """
     assert is_sound(newest, None, last_event=50) == expected
 
 
 def test_a_kv_bucket_is_inconsistent_if_its_stream_has_reused_a_sequence_number():
-    """A different message id at the same sequence number shows that the stream lost messages."""
+    """A key-value bucket has a copy of event 50, but the stream's event 50 has another message id.
+
+    So the stream has lost the original event, and stored a different one under its number.
+    """
     newest = _last(9, 50, payload=_value(_id=1), Nats_Msg_Id="82AA")
     assert not is_sound(newest, _last(50, Nats_Msg_Id="82BB"), last_event=90)
 
@@ -370,7 +420,10 @@ _DIGEST = "sha256:" + "0" * 64
 
 @given(st.text(st.characters(exclude_categories=["Cs"]), min_size=1, max_size=255))
 def test_every_stream_name_yields_a_valid_payload_bucket_name(stream):
-    """The bucket's name has only legal characters and fits NATS's limit of 255 characters."""
+    """The payload bucket, an object store for oversized events, is named after the event stream.
+
+    The name must have only legal characters and fit NATS's limit of 255 characters.
+    """
     bucket = Bucket.of_stream(stream)
     assert re.fullmatch(r"[A-Za-z0-9_-]+_payloads", bucket.name)
     assert len(bucket.stream) <= 255
@@ -378,18 +431,28 @@ def test_every_stream_name_yields_a_valid_payload_bucket_name(stream):
 
 @given(st.sets(st.text(st.sampled_from("a-_é.x"), min_size=1, max_size=8), min_size=2))
 def test_different_streams_get_different_payload_buckets(streams):
-    """In a shared bucket, the cleanup for one stream would delete the payloads of the other."""
+    """A payload bucket is the object store that holds the oversized payloads of a stream's events.
+
+    If two streams shared a bucket, the cleanup for one would delete the payloads of the other.
+    """
     assert len({Bucket.of_stream(stream).name for stream in streams}) == len(streams)
 
 
 def test_a_payload_bucket_is_named_after_its_stream():
-    """Operators can recognise the bucket, even if some characters had to be replaced."""
+    """The object store for the oversized payloads of stream `cs` is called `cs_payloads`.
+
+    The stream's name stays recognisable even if illegal characters have to be replaced.
+    """
     assert Bucket.of_stream("cs").name == "cs_payloads"
     assert Bucket.of_stream("événement").name.startswith("-v-nement-")
 
 
 def test_a_payload_bucket_has_the_replica_count_and_max_age_of_its_stream():
-    """The bucket is stored on disk, and rejects new payloads when full instead of evicting any."""
+    """Oversized payloads go to an object store bucket, and must be as durable as their events.
+
+    The bucket is stored on disk, and when full it rejects new payloads instead of evicting old
+    ones.
+    """
     config = _BUCKET.config(config_with(num_replicas=3, max_age=7)).fields
     assert (config["num_replicas"], config["max_age"]) == (3, 7)
     assert (config["storage"], config["discard"]) == ("file", "new")
@@ -397,13 +460,20 @@ def test_a_payload_bucket_has_the_replica_count_and_max_age_of_its_stream():
 
 @pytest.mark.parametrize("name", ["82AB", _DIGEST])
 def test_the_subject_of_a_payload_chunk_identifies_the_object_it_belongs_to(name):
-    """The subject contains the object's name, so the object's metadata subject can be derived."""
+    """An oversized payload is stored in the object store as chunks plus one metadata message.
+
+    The chunks' subject contains the object's name, so mnc can derive the subject of the metadata.
+    """
     subject = _BUCKET.chunks_subject(name, "Nuid1")
     assert _BUCKET.owner_of_chunks(subject) == _BUCKET.meta_subject(name)
 
 
 def test_payload_chunks_may_be_orphans_if_they_lack_metadata_or_were_uploaded_twice():
-    """Chunks of a complete object, and chunks from other programs, are not cleanup candidates."""
+    """The cleanup of the object store for oversized payloads looks for chunks that nothing uses.
+
+    An interrupted upload leaves chunks without a metadata message, and a repeated upload leaves two
+    sets of chunks. A complete object's only set, and other programs' chunks, are never candidates.
+    """
     whole, torn, again, other = (
         _BUCKET.chunks_subject("AA", "n1"),
         _BUCKET.chunks_subject("BB", "n2"),

@@ -30,7 +30,10 @@ def _tiers(**tiers):
     ],
 )
 def test_three_replicas_are_chosen_if_the_account_limits_allow_them(account, replicas):
-    """The account must fit a stream and its payload bucket; the fallback is one replica."""
+    """A new stream gets three replicas if the NATS account has room for them, and otherwise one.
+
+    The account needs room for both the stream and its object store for oversized payloads.
+    """
     new = [NewStream("cs", 3, 10), NewStream("OBJ_cs_payloads", 3, 10, shares=True)]
     assert choose_replicas(account, new) == replicas
 
@@ -46,19 +49,30 @@ def test_three_replicas_are_chosen_if_the_account_limits_allow_them(account, rep
     ],
 )
 def test_the_error_names_the_account_limit_that_a_new_stream_would_exceed(account, max_bytes, said):
-    """For a tiered account, the error names the tier, because the top-level limits are all 0."""
+    """A NATS account may limit its total storage, the size of a stream, or the number of streams.
+
+    If the account has separate limits per replica count (tiers such as R1 and R3), the error also
+    names the tier.
+    """
     (shortage,) = shortages(account, [NewStream("cs", 1, max_bytes)])
     assert said in shortage.reason
 
 
 def test_free_storage_of_an_account_without_tiers_is_divided_by_the_replica_count():
-    """With 90 bytes free, a stream with three replicas can grow by 30 bytes."""
+    """With 90 bytes free in the NATS account, a stream with three replicas can grow by 30 bytes.
+
+    This applies to accounts with one overall limit, rather than a limit per replica count (a tier).
+    """
     assert Quota.of(_usage(100, storage=10), 3).room_bytes == 30
     assert Quota.of(_usage(), 3).room_bytes is None
 
 
 def test_the_usage_of_an_account_tier_is_divided_by_its_replica_count():
-    """NATS sums a tier's usage over all replicas, but applies its limit to one replica."""
+    """A NATS account may have a storage limit per replica count, such as tier R3 for three.
+
+    NATS reports the usage of all replicas together, but applies the limit to one replica. So with a
+    limit of 100 bytes and a reported usage of 90, a stream in R3 holds 30 bytes and can grow by 70.
+    """
     quota = Quota.of(_tiers(R3=_usage(100, storage=90)), 3)
     assert (quota.stored_bytes, quota.room_bytes) == (30, 70)
 
@@ -77,6 +91,9 @@ def test_the_usage_of_an_account_tier_is_divided_by_its_replica_count():
     ],
 )
 def test_storage_reserved_by_existing_streams_counts_against_the_account_limit(account, new, fits):
-    """An updated stream's new reservation replaces its old one instead of adding to it."""
+    """NATS reserves each stream's `max_bytes` in the account, which leaves less for a new stream.
+
+    When an existing stream is resized, its new reservation replaces the old one.
+    """
     jobs = config_with(name="jobs", num_replicas=3, max_bytes=20, storage="file")
     assert (not list(shortages(account, [new], [jobs]))) == fits

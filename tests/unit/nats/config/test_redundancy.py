@@ -23,14 +23,23 @@ def _lost(*followers, wanted=3, leader="leader"):
 
 @pytest.mark.parametrize("down", [_STOPPED, {"active": 20 * 10**9}, {"active": 0}])
 def test_the_lost_redundancy_warning_names_the_offline_server(down):
+    """If a stream replica is down, the warning reads like "2 of 3 replicas (offline: n1)"."""
     assert "2 of 3 replicas (offline: n1), so publishing stops" in _lost(_UP, down)
     assert _lost(_UP, down, _UP, _UP, wanted=5).endswith("4 of 5 replicas (offline: n1)")
 
 
 def test_a_removed_replica_is_missing_until_it_is_replaced():
+    """A stream that is configured for three replicas but lists only two causes a warning.
+
+    The warning ends once a third replica is listed, even if that replica is still catching up.
+    """
     assert "2 of 3" in _lost(_UP)
     assert _lost(_UP, _CATCHING_UP) is None
 
 
 def test_replica_health_is_ignored_if_a_follower_reports_it_instead_of_the_leader():
+    """Only a stream's leader knows which replicas are offline.
+
+    So stream info that comes from a follower never causes a warning about missing replicas.
+    """
     assert _lost(_UP, {"active": 0}, leader="n0") is None

@@ -40,15 +40,19 @@ def test_a_short_max_age_shortens_the_duplicate_window():
 def test_a_tighter_size_limit_is_applied_only_if_it_leaves_ten_percent_free(
     stored_bytes, before, after
 ):
-    """A higher limit is always applied, because raising the limit is how a full stream is fixed."""
+    """`mnc` doesn't lower a stream's `max_bytes` if the stream would then be full or nearly full.
+
+    A higher limit is always applied, because raising the limit is how a full stream is fixed.
+    """
     info = _info(stored_bytes, max_bytes=before)
     assert applied(info, Retention(max_bytes=1000)).fields["max_bytes"] == after
 
 
 def test_a_size_limit_reduced_to_share_storage_is_not_treated_as_config_drift():
-    """A stream may get only part of the configured size, leaving the rest to its payload bucket.
+    """`mnc` may lower a stream's `max_bytes` to make room for the object store for large payloads.
 
-    The reduced limit no longer applies once the setting or the stream's limit is changed.
+    A stream that got 900 of the configured 1000 bytes in this way isn't reset to 1000. The
+    exception ends when an operator changes the setting or the stream's limit.
     """
     share = with_share(_info().config, 900, of=1000)
     assert not list(differences(_info(**share.fields), Retention(max_bytes=1000)))
@@ -65,7 +69,11 @@ def test_retention_of_an_operator_managed_stream_is_reported_but_not_changed():
 
 
 def test_a_bucket_takes_its_max_age_and_replica_count_from_the_stream_not_the_settings():
-    """If the stream keeps events longer than configured, their large payloads must last as long."""
+    """The key-value and object store buckets beside a stream follow the stream's actual config.
+
+    For example, if the stream keeps events for 900 s although mnc's setting is 60 s, the events'
+    oversized payloads in the object store must also last 900 s.
+    """
     events = _info(max_age=900 * _NS, num_replicas=5).config
     wanted = Retention(max_age_s=60, max_bytes=9, replicas=3)
     assert of_bucket(wanted, events, expires=True) == Retention(

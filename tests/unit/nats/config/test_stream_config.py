@@ -78,7 +78,10 @@ def test_a_subject_pattern_covers_another_if_it_matches_all_of_the_others_subjec
 def test_amending_a_stream_config_adds_required_subjects_and_flags_and_keeps_the_rest(
     subjects, flags, numbers, texts
 ):
-    """No existing subject or unrelated setting is lost, and a second amendment changes nothing."""
+    """`mnc` adds its subjects, and the flags needed for atomic batches, to an existing stream.
+
+    No existing subject or unrelated setting is lost, and repeating the update changes nothing.
+    """
     chosen = numbers | texts
     config = config_with(subjects=subjects, **flags, **chosen)
     amended = amended_config(config, _SUBJECTS) or config
@@ -139,7 +142,10 @@ def test_unusable_stream_settings_are_reported(chosen, said):
     ],
 )
 def test_a_subject_transform_affects_events_if_its_source_overlaps_their_subjects(source, expected):
-    """Both the transform's source and the event subjects may contain wildcards."""
+    """`mnc` detects whether a stream's `subject_transform` would rewrite the subjects of events.
+
+    For example, the source pattern `cs.users.>` overlaps `cs.*.*.*`, whereas `other.>` doesn't.
+    """
     config = config_with(subject_transform={"src": source, "dest": "x"})
     assert moves(config, ["cs.*.*.*", "cs_deadletter.*"]) is expected
 
@@ -157,9 +163,10 @@ def test_a_subject_transform_affects_events_if_its_source_overlaps_their_subject
 def test_non_atomic_batches_are_used_only_on_a_single_server_with_durable_storage(
     setting, expected
 ):
-    """A NATS cluster, memory storage, work-queue retention or `max_age` requires atomic batches.
+    """As an optimisation, mnc can send a batch as ordinary messages instead of an atomic batch.
 
-    The non-atomic alternative, in which each message depends on the one before, is called a chain.
+    Each message is then stored only if the previous one was. This is unsafe or no faster with a
+    NATS cluster, memory storage, work-queue retention or `max_age`, so those get atomic batches.
     """
     config = config_with(storage="file", retention="limits")
     assert takes_chains(config.with_fields(**setting), in_cluster=False) is expected
@@ -190,16 +197,21 @@ def _plan(versions, *, note=None, now=_NOW, is_urgent=False, **config):
     ],
 )
 def test_atomic_batches_are_enabled_only_if_every_server_supports_them(versions, config, said):
-    """An old server can't load a stream with the batch flags, and an unknown version may be old.
+    """An old nats-server can't load a stream whose config enables atomic batches.
 
-    If the stream already has the flags, a server with an unknown version is accepted.
+    A server that hasn't reported its version is assumed to be old, unless the stream already has
+    atomic batches enabled.
     """
     refusal = _plan(versions, **config).refusal
     assert (refusal is None) if said is None else (said in str(refusal))
 
 
 def test_atomic_batches_are_postponed_for_a_day_after_a_nats_upgrade():
-    """The batch flags would prevent a downgrade. The error shows how to enable them sooner."""
+    """Enabling atomic batches on a stream would prevent a rollback to the old NATS version.
+
+    So mnc waits for 24 hours, and reports the command with which an operator can enable them
+    sooner.
+    """
     before = _plan([_NEW, _OLD])
     after = _plan([_NEW, _NEW], note=before.note)
     assert "--allow-batch" in after.refusal.remedy
@@ -211,7 +223,10 @@ def test_atomic_batches_are_postponed_for_a_day_after_a_nats_upgrade():
 
 
 def test_atomic_batches_are_enabled_right_after_an_upgrade_if_publishing_needs_them():
-    """With NATS_REQUIRE_FENCING, for example, the usual one-day wait would block all events."""
+    """After a NATS upgrade, mnc normally waits a day to enable atomic batches, to allow a rollback.
+
+    The wait is skipped if a setting such as NATS_REQUIRE_FENCING forbids publishing without them.
+    """
     before = _plan([_OLD])
     assert _plan([_NEW], note=before.note, is_urgent=True) == BatchPlan()
     waiting = _plan([_NEW], note=before.note)
@@ -237,7 +252,11 @@ def test_atomic_batches_are_enabled_right_after_an_upgrade_if_publishing_needs_t
 def test_the_original_subject_of_an_event_is_recovered_from_its_transformed_subject(
     source, destination, sent_to, stored_at
 ):
-    """Readers parse the original subject. Subjects outside the transform are unchanged."""
+    """A stream's `subject_transform` may store `cs.users.insert.1` as `events.users.insert.1`.
+
+    mnc reverses the transform when it reads the stream, so that it can parse the subject. Subjects
+    that the transform doesn't match are unchanged.
+    """
     transform = SubjectTransform.of(
         config_with(subject_transform={"src": source, "dest": destination}), ["cs.>"]
     )
@@ -262,7 +281,10 @@ def test_the_original_subject_of_an_event_is_recovered_from_its_transformed_subj
 def test_consumer_filters_cover_both_original_and_transformed_subjects(
     source, destination, filters, expected
 ):
-    """A filter that another one covers is omitted, because NATS rejects overlapping filters."""
+    """If a stream's `subject_transform` maps `cs.>` to `x.>`, mnc reads events under both prefixes.
+
+    A filter that another one covers is omitted, because NATS rejects overlapping filters.
+    """
     assert set(SubjectTransform(source, destination).stored_at(filters)) == set(expected)
 
 

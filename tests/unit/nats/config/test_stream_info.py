@@ -20,6 +20,7 @@ _LIMITS = {
 
 @pytest.mark.parametrize(("field", "attribute"), _LIMITS.items())
 def test_a_stream_limit_that_is_absent_zero_or_minus_one_is_parsed_as_zero(field, attribute):
+    """JetStream has three ways to express "unlimited", and mnc represents all of them as 0."""
     configs = [config_with(), *(config_with(**{field: it}) for it in (-1, 0, 7))]
     assert [getattr(it, attribute) for it in configs] == [0, 0, 0, 7]
 
@@ -29,6 +30,7 @@ def test_a_stream_limit_that_is_absent_zero_or_minus_one_is_parsed_as_zero(field
     [*BATCH_FLAGS, "deny_delete", "deny_purge", "discard_new_per_subject", "no_ack", "sealed"],
 )
 def test_a_flag_that_an_old_server_omits_is_false(flag):
+    """A boolean stream setting, such as `sealed`, is false if JetStream's reply doesn't have it."""
     without, with_it = config_with(), config_with().with_flags([flag])
     assert (getattr(without, flag), without.has_flags([flag])) == (False, False)
     assert (getattr(with_it, flag), with_it.has_flags([flag])) == (True, True)
@@ -57,12 +59,18 @@ def test_editing_a_stream_config_keeps_unknown_fields_and_adds_no_defaults():
 
 
 def test_a_stream_source_defaults_to_all_subjects_from_the_first_message():
+    """An entry in a stream's `sources` config may omit its subject filter and start sequence."""
     source = Source.of({"name": "cs", "subject_transforms": [{"dest": "x.>"}]})
     assert (source.start_seq, source.filter_subject, source.is_external) == (1, ">", False)
     assert source.subject_transforms == [(">", "x.>")]
 
 
 def test_a_failed_stream_source_counts_towards_lag_but_not_towards_idle_time():
+    """For a stream that copies from other streams, mnc summarises the state of those sources.
+
+    The lag is the sum of all sources' pending messages. The idle time is the longest time without
+    contact, but only among the sources that report no error.
+    """
     failed = {"lag": 4, "active": 90 * _NS, "error": {"code": 500}}
     info = info_with(sources=[{"lag": 3, "active": 2 * _NS}, failed])
     assert (info.source_lag, info.source_silent_s) == (7, 2)
@@ -100,6 +108,11 @@ def test_stream_info_without_a_last_sequence_number_is_an_error():
     ],
 )
 def test_a_desired_replica_is_pending_until_it_is_assigned(cluster, pending):
+    """While a stream gains replicas, NATS lists the servers that it has chosen under `desired`.
+
+    mnc treats such a server as pending until it also appears as the stream's leader or as a
+    replica.
+    """
     desired = {"replicas": [{"name": it} for it in "abc"]}
     reply = {"cluster": cluster | {"desired": desired}}
     assert ClusterInfo.in_reply(reply).pending_replicas == pending
@@ -119,5 +132,10 @@ def test_a_desired_replica_is_pending_until_it_is_assigned(cluster, pending):
 def test_cluster_info_shows_whether_there_is_a_leader_and_whether_it_sent_the_reply(
     reply, is_leaderless, is_from_leader
 ):
+    """Any server with a replica may answer a STREAM.INFO request, not only the stream's leader.
+
+    mnc derives both facts from the reply's `cluster` field. A standalone server counts as the
+    leader.
+    """
     cluster = ClusterInfo.in_reply(reply)
     assert (cluster.is_leaderless, cluster.is_from_leader) == (is_leaderless, is_from_leader)

@@ -41,12 +41,19 @@ def _at_once(events, oldest_days, **others):
 def test_time_until_full_is_forecast_from_a_single_reading_of_size_and_age(
     events, oldest_days, days
 ):
-    """`mnc check` takes only one reading, and `mnc serve` has only one at startup."""
+    """A stream that holds 3 GB from the last 3 days will reach a limit of 10 GB in 7 more days.
+
+    One measurement must suffice, because `mnc check` and a starting `mnc serve` have no earlier
+    ones.
+    """
     assert _days(_at_once(events, oldest_days)) == days
 
 
 def test_the_forecast_uses_the_limit_that_will_be_reached_first():
-    """The payload bucket or the account's storage quota may fill up before the stream does."""
+    """The forecast of when a stream will be full considers more than the stream's own size limit.
+
+    The object store for oversized payloads, or the NATS account's quota, may fill up sooner.
+    """
     events, payloads = _info(1, limit=10), _info(5, limit=10)
     usage = _at_once(events, 1, payloads=payloads)
     assert (usage["bytes"], usage["payload_bytes"], _days(usage)) == (6 * _GB, 5 * _GB, 1)
@@ -55,7 +62,11 @@ def test_the_forecast_uses_the_limit_that_will_be_reached_first():
 
 
 def test_a_payload_bucket_at_its_limit_is_not_full_if_it_shares_storage_with_the_stream():
-    """The bucket's share can be raised, so the forecast uses the combined size of both."""
+    """The object store for oversized payloads may share one storage budget with the event stream.
+
+    mnc can then move unused space from the stream to that bucket, so the forecast of when storage
+    runs out uses the combined size and limit of both.
+    """
     payloads = _info(1, **with_share(_info(1).config, _GB, of=9 * _GB).fields)
     assert _days(_at_once(_info(1, limit=9), 1, payloads=payloads)) == 4
 
@@ -70,7 +81,10 @@ def _after(hours, *, gigabytes_a_day, start, oldest_days, **limits):
 
 
 def test_the_forecast_follows_the_current_growth_rate():
-    """A stream that was quiet for a year triggers a warning within an hour of getting busy."""
+    """The forecast of when a stream will be full uses recent growth, not the long-term average.
+
+    A stream that was quiet for a year triggers a warning within an hour of getting busy.
+    """
     busy = _after(1, gigabytes_a_day=24, start=1, oldest_days=365, limit=50)
     assert _days(busy) == 2
     assert "full in 2 days at the current rate" in filling_up(busy)
@@ -78,7 +92,11 @@ def test_the_forecast_follows_the_current_growth_rate():
 
 
 def test_the_forecast_accounts_for_old_events_that_will_expire():
-    """The stream grows by 10 GB a day until events start to expire, and then by 9 GB a day."""
+    """The forecast of when a stream will be full subtracts the events that `max_age` will remove.
+
+    Here, 10 GB arrive per day. From tomorrow, 1 GB of old events expires per day, so the net growth
+    falls to 9 GB.
+    """
     usage = _after(1, gigabytes_a_day=10, start=5.6, oldest_days=6, limit=34, age_days=7)
     assert _days(usage) == 3
 

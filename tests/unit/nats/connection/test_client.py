@@ -166,7 +166,10 @@ def _written(number, payload, reply, has_headers):
 @example(parts=[(b"MSG s 1 3\r\nabc\r\n", b"", False)], cuts=[len(b"MSG s.0 1 16\r\n")])
 @given(parts=st.lists(_MESSAGES | st.sampled_from(_OTHERS)), cuts=st.lists(st.integers(0, 400)))
 def test_every_message_arrives_once_and_in_order(parts, cuts):
-    """The input is split at random points, and mixes messages with control lines such as PONG."""
+    """`mnc`'s parser for the NATS protocol delivers the same messages however its input is split.
+
+    The test cuts the bytes at random points, and mixes messages with control lines such as PONG.
+    """
     data, wanted = b"", []
     for number, part in enumerate(parts):
         if isinstance(part, bytes):
@@ -250,7 +253,11 @@ async def _read_after_asyncio():
 
 
 def test_the_transport_drains_asyncios_buffer_and_then_reads_the_socket_directly():
-    """Once mnc takes over the socket, asyncio stops reading, so waiting for asyncio would hang."""
+    """After nats-py has connected, mnc reads the NATS socket itself instead of through asyncio.
+
+    A message that asyncio has already buffered must be delivered first. Later messages must come
+    from the socket, because asyncio has stopped reading and waiting for it would hang.
+    """
     assert trio_asyncio.run(trio_asyncio.aio_as_trio(_read_after_asyncio)) == [b"a", b"b"]
 
 

@@ -175,7 +175,11 @@ def _denied(action, subject):
 def test_a_publish_permission_violation_is_reported_once_for_the_matching_request(
     violations, subject, shown
 ):
-    """The error names the denied subject, without document ids or random consumer names."""
+    """NATS reports a denied publish separately from the request, so mnc matches the two by subject.
+
+    Requests on other subjects are unaffected. The error names the denied subject, without document
+    ids or random consumer names.
+    """
     denied = violations.subject_of(_denied("Publish", subject))
     assert denied == shown
     assert violations.add(denied, now_s=0.0)

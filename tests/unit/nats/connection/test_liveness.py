@@ -76,7 +76,10 @@ def test_a_slow_download_is_not_mistaken_for_a_dead_connection(bytes_per_s, is_m
 
 @pytest.mark.parametrize(("bytes_per_s", "lost"), [(125_000, 1), (8000, 3)])
 def test_a_slow_upload_through_a_buffering_proxy_succeeds_after_a_few_reconnects(bytes_per_s, lost):
-    """The proxy hides the upload's progress, so the connection looks dead until timeouts adapt."""
+    """A proxy accepts a large message at once but forwards it slowly, so NATS seems unresponsive.
+
+    mnc reconnects and allows more time on each attempt, until the message gets through.
+    """
     liveness = Liveness()
     for _ in range(lost):
         assert Connection(liveness).upload(bytes_per_s=bytes_per_s, buffer_bytes=2**20)
@@ -84,7 +87,10 @@ def test_a_slow_upload_through_a_buffering_proxy_succeeds_after_a_few_reconnects
 
 
 def test_a_second_dead_connection_is_detected_as_quickly_as_the_first():
-    """A fast reply after reconnecting shows that the link isn't slow, so the timeout stays 4 s."""
+    """After a connection dies during an upload, mnc suspects a slow network and allows more time.
+
+    A fast reply on the new connection disproves that, so the next failure is again detected in 4 s.
+    """
     liveness = Liveness()
     assert Connection(liveness).upload(bytes_per_s=0) == 4
     second = Connection(liveness)
@@ -94,6 +100,7 @@ def test_a_second_dead_connection_is_detected_as_quickly_as_the_first():
 
 
 def test_a_request_timeout_is_extended_only_while_the_upload_makes_progress():
+    """A NATS request gets extra time while its bytes are being sent, but not if they are stuck."""
     connection = Connection()
     liveness = connection.liveness
     liveness.sent_bytes = offset = DOCUMENT_BYTES
@@ -104,6 +111,11 @@ def test_a_request_timeout_is_extended_only_while_the_upload_makes_progress():
 
 
 def test_a_lost_request_times_out_on_a_congested_link():
+    """A slow upload to NATS extends request timeouts, but must not do so forever.
+
+    Once the server has answered a ping that was sent after the request's deadline, congestion no
+    longer explains the missing reply, even if other data is still being uploaded.
+    """
     connection = Connection()
     connection.play(lambda now_s: Traffic(int(1000 * now_s), 1), pongs_from_s=9, until_s=11)
     assert not connection.liveness.delays_answer(0, due_at_s=5, now_s=11)

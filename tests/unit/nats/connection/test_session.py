@@ -200,7 +200,11 @@ async def test_sending_a_large_batch_yields_to_other_tasks(send):
 
 
 async def test_a_non_atomic_batch_yields_while_encoding_but_is_sent_in_one_step():
-    """Such a batch (a chain) is written at once, so that no other message is interleaved."""
+    """A batch sent as ordinary messages needs one socket write, so that nothing is interleaved.
+
+    Encoding the messages beforehand takes time, so that part lets other async tasks run after 512
+    messages.
+    """
     short, long = [await _sent_by_step(partial(_send_chain, count=count)) for count in (512, 999)]
     assert set(short) == {0, 513}
     assert set(long) == {0, 1000}
@@ -208,6 +212,8 @@ async def test_a_non_atomic_batch_yields_while_encoding_but_is_sent_in_one_step(
 
 
 async def test_the_batch_size_limit_grows_on_a_fast_link_and_shrinks_on_a_slow_one(autojump_clock):
+    """The limit becomes 4 MiB if NATS stores 1 MB in 10 ms, and 1 MiB if that takes a second."""
+
     async def store(*_, **__):
         await trio.sleep(takes_s)
         return {"seq": 1, "count": 2}  # a batch over the limit is atomic, and doesn't raise it
@@ -231,7 +237,10 @@ async def _sent_by_step(send):
 
 
 def test_large_messages_are_encoded_in_small_groups():
-    """Encoding copies the data, so a group is limited to half a megabyte or a single message."""
+    """A batch is converted to the NATS wire format a few messages at a time, to bound memory use.
+
+    The conversion copies the data, so a group is limited to half a megabyte or a single message.
+    """
     for size, counts in {600: [512, 488], 100_000: [5, 5, 2], 1_000_000: [1, 1]}.items():
         events = [EVENTS[0].replace(payload=b"x" * size)] * sum(counts)
         groups = encode_events(events, [""] * len(events))
@@ -280,7 +289,10 @@ class _Connection(TcpTransport):
 
 
 def test_messages_are_sent_after_commands_that_are_already_buffered():
-    """A subscription must reach the server before the request that needs it."""
+    """`mnc` writes messages directly to the NATS connection, but flushes nats-py's buffer first.
+
+    Otherwise a request could overtake the buffered SUB command that subscribes to its reply.
+    """
     client, connection = PatchedClient(), _Connection()
     client._status = Client.CONNECTED
     client._transport = connection

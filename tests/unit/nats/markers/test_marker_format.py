@@ -35,9 +35,10 @@ def test_a_marker_round_trips_through_its_json_encoding():
 
 
 def test_a_rewritten_marker_keeps_the_sequence_numbers_and_unknown_fields_of_the_original():
-    """An idle collection's marker is copied to the stream's end, without changing its meaning.
+    """`mnc` periodically copies an idle collection's marker to the end of the stream.
 
-    In particular, the fence (the sequence number that the next batch expects) stays the same.
+    The copy records the sequence numbers of the original marker and of the last event, so the
+    lane's fence stays valid. Fields that a newer version of mnc has added are copied too.
     """
     original = _stored(to_json({**_POSITION, "previous": -1, **_UNKNOWN}))
     payload = original.encode_renewed(covers=80)
@@ -47,28 +48,39 @@ def test_a_rewritten_marker_keeps_the_sequence_numbers_and_unknown_fields_of_the
 
 
 def test_the_final_marker_of_a_dropped_collection_gets_a_new_fence_and_keeps_unknown_fields():
-    """The fence is the marker sequence number that a batch must expect in order to be stored.
+    """When mnc stops watching a dropped collection, it writes a last marker, flagged `released`.
 
-    The final marker sets `released`, and omits `renews`, which would carry the old fence over.
+    That marker is a copy of the previous one, including fields from newer versions of mnc. It omits
+    the field `renews`, which would keep the old fence valid and let a stalled instance publish.
     """
     payload = _stored(to_json({**_POSITION, **_UNKNOWN, "renews": 5})).encode_released(covers=70)
     assert payload == to_json({**_POSITION, **_UNKNOWN, "released": True, "covers": 70})
 
 
 def test_a_stale_sequence_number_in_the_final_marker_of_a_dropped_collection_is_ignored():
-    """Older versions of mnc copy the `renews` field into that marker without understanding it.
+    """The last marker of a dropped collection must invalidate the old fence, to stop late batches.
 
-    The fence, which a batch must match to be stored, is then the marker's own sequence number.
+    In other markers, the field `renews` holds an earlier marker's sequence number, which remains
+    the fence. Older versions of mnc copy that field into the last marker too, where it must not
+    apply.
     """
     assert _stored(to_json({**_POSITION, "renews": 5, "released": True})).fence == 70
 
 
 def test_a_corrupt_sequence_number_in_a_marker_is_treated_as_absent():
+    """A marker's JSON has optional sequence numbers, such as that of the collection's last event.
+
+    If one of them isn't a number, the marker is still read, as if that field were missing.
+    """
     stored = _stored(to_json({**_POSITION, "renews": "5", "covers": [], "previous": "x"}))
     assert (stored.fence, stored.covered_seq, stored.last_event_seq) == (70, None, None)
 
 
 @pytest.mark.parametrize("damage", [{"earlier": 5}, {"earlier": [5]}, {"events": {}}])
 def test_a_corrupt_subject_filter_in_a_marker_raises_an_error_that_names_the_marker(damage):
+    """A marker records the subjects of its collection's events, and those must be strings.
+
+    For any other value, the error gives the marker's own subject, such as `cs_position.users`.
+    """
     with pytest.raises(NatsRefusedError, match=r"cs_position\.users"):
         _stored(to_json({**_POSITION, **damage}))

@@ -21,7 +21,11 @@ _CHANGES = {
 def test_a_rename_or_database_drop_is_attributed_to_the_collection_that_published_it(
     change, collection, is_rewound
 ):
-    """Each affected collection publishes its own copy, and must resume only from that copy."""
+    """Renaming `users` to `people` is one MongoDB event, which both collections' lanes publish.
+
+    When mnc searches the stream for a collection's last event in order to resume, it must not
+    mistake the other collection's copy for that event. The same applies to `dropDatabase`.
+    """
     event = encode(change, collection)
     if is_rewound:
         (event,) = rewound([event], Rewind(since=event.token, replayed=event.token))

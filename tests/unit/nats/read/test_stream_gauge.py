@@ -75,10 +75,10 @@ class _Stream:
 
 @virtual_time
 async def test_a_marker_is_rewritten_once_it_falls_far_behind_the_end_of_the_stream():
-    """The copy replaces the old marker with a JetStream rollup, unless that is very far back.
+    """`mnc` copies an idle collection's marker to the stream's end once enough data follows it.
 
-    A rollup scans everything stored since the old marker, so a very distant marker is left in place
-    and the copy is only appended.
+    The copy normally deletes the old marker with a JetStream rollup. A rollup scans everything
+    stored since the old marker, so a marker that is very far back is left in place instead.
     """
     stream = _Stream()
     verdicts = [stream.verdict(await stream.found(behind=it)) for it in (5000, 20_000, 50_000)]
@@ -87,17 +87,21 @@ async def test_a_marker_is_rewritten_once_it_falls_far_behind_the_end_of_the_str
 
 @virtual_time
 async def test_a_recent_marker_is_rolled_up_even_if_many_messages_follow_it():
-    """The server still has its recent files indexed, so the rollup is cheap."""
+    """A new marker deletes the old one with a JetStream rollup, which scans everything in between.
+
+    mnc normally avoids a long scan. But if the old marker is only ten seconds old, nats-server
+    still has those messages indexed in memory, so the scan is cheap.
+    """
     stream = _Stream()
     assert stream.verdict(await stream.found(behind=200_000, age_s=10)) == "renew"
 
 
 @virtual_time
 async def test_a_marker_can_still_be_rolled_up_one_minute_after_a_burst_of_large_messages():
-    """A JetStream rollup is cheap only while the server has the burst's files indexed.
+    """A new marker deletes the old one with a JetStream rollup, which scans everything in between.
 
-    After two minutes, the new marker is appended instead. The burst's size is measured in bytes,
-    not estimated from the stream's average message.
+    Here, a burst of 500 MB lies in between. The scan is cheap for two minutes, while nats-server
+    has those messages indexed in memory. After that, mnc leaves the old marker in place.
     """
     stream = _Stream()
     marker = await stream.found()
@@ -111,7 +115,11 @@ async def test_a_marker_can_still_be_rolled_up_one_minute_after_a_burst_of_large
 
 @virtual_time
 async def test_new_messages_make_a_marker_due_for_rewriting_even_if_the_stream_size_is_constant():
-    """Old messages expire as fast as new ones arrive, but the marker still falls behind."""
+    """`mnc` copies an idle collection's marker to the stream's end once enough data follows it.
+
+    That data must be noticed even if the stream doesn't grow, because old messages expire as fast
+    as new ones arrive.
+    """
     stream = _Stream()
     by_others = await stream.found()
     await stream.grow(messages=10_000, size_bytes=10 * _MB, expired=True)
@@ -123,7 +131,11 @@ async def test_new_messages_make_a_marker_due_for_rewriting_even_if_the_stream_s
 
 @virtual_time
 async def test_rewriting_markers_does_not_make_other_markers_due_for_rewriting():
-    """Rewrites use up sequence numbers, which must not be counted as events of average size."""
+    """`mnc` copies an idle collection's marker to the stream's end once enough data follows it.
+
+    The amount is estimated from sequence numbers. If the copies of 1,000 markers counted as events,
+    each round of copying would trigger the next.
+    """
     stream = _Stream(markers=1000, messages=10_000)
     marker = await stream.found()
     await stream.grow(messages=1000, size_bytes=0, expired=True)
@@ -132,6 +144,10 @@ async def test_rewriting_markers_does_not_make_other_markers_due_for_rewriting()
 
 @virtual_time
 async def test_idle_markers_are_rewritten_less_often_in_a_stream_with_twenty_thousand_markers():
+    """`mnc` copies an idle collection's marker to the stream's end once enough data follows it.
+
+    That threshold grows with the number of collections, so that the copies don't flood the stream.
+    """
     stream = _Stream(markers=20_000, messages=10**7, size_bytes=10_000 * _MB)
     verdicts = [stream.verdict(await stream.found(behind=it)) for it in (300_000, 10**6, 2 * 10**6)]
     assert verdicts == ["keep", "renew", "append"]
@@ -139,7 +155,10 @@ async def test_idle_markers_are_rewritten_less_often_in_a_stream_with_twenty_tho
 
 @virtual_time
 async def test_a_marker_is_rewritten_after_a_quarter_of_the_streams_max_age():
-    """At startup, nats-server removes all messages older than `max_age`, including markers."""
+    """`mnc` stores a fresh copy of an idle collection's marker long before the marker could expire.
+
+    A starting nats-server removes all messages older than `max_age`, including markers.
+    """
     stream = _Stream(max_age_s=8 * _DAY_S)
     assert not needs_copy(await stream.found(age_s=_DAY_S), stream.gauge)
     assert needs_copy(await stream.found(age_s=3 * _DAY_S), stream.gauge)
@@ -154,9 +173,11 @@ async def test_a_marker_is_rewritten_after_a_quarter_of_the_streams_max_age():
 async def test_cleanup_of_superseded_markers_depends_on_the_age_and_distance_of_the_oldest(
     behind, age_s, expected
 ):
-    """The cleanup runs before the oldest marker is so far back that removing it is expensive.
+    """Deleting a collection's outdated markers makes NATS scan all messages since the oldest one.
 
-    If the stream has more superseded markers than its budget allows, the cleanup always runs.
+    So mnc deletes them once the oldest is over an hour old or many messages follow it, but not if
+    so many follow that the scan is expensive. If the stream has too many outdated markers, mnc
+    deletes them regardless of the cost.
     """
     stream = _Stream()
     oldest, last = await stream.found(behind=behind, age_s=age_s), await stream.found(age_s=0)
@@ -180,6 +201,11 @@ async def test_cleanup_of_superseded_markers_depends_on_the_age_and_distance_of_
 async def test_the_allowed_number_of_superseded_markers_depends_on_stream_size_and_free_space(
     options, allowed, crowd
 ):
+    """Deleting outdated markers is expensive, so mnc lets some accumulate in the stream.
+
+    A large stream may keep more, and a nearly full one fewer. Above a first threshold they are
+    cleaned up, and above a second one they are cleaned up even if that delays publishing.
+    """
     gauge = _Stream(**options).gauge
     await gauge.read()
     assert budget(gauge) == allowed

@@ -21,7 +21,11 @@ from mnc.nats.setup.publishing_mode import Server, all_have
 async def test_purging_is_safe_only_if_every_nats_server_has_the_purge_bug_fix(
     monkeypatch, leader, replica, is_safe
 ):
-    """The fix is in 2.14.11 and 2.15.1 but not 2.15.0, so every server's version is checked."""
+    """In some NATS versions, purging one subject makes consumers skip messages on other subjects.
+
+    The fix is in 2.14.11 and 2.15.1 but not 2.15.0, so checking only the oldest server isn't
+    enough.
+    """
 
     async def check_servers(_session, _expected):
         versions = {"a": leader, "b": replica}

@@ -41,6 +41,11 @@ async def _raise_limit(fit, stream):
 async def test_resizing_the_payload_bucket_waits_for_pending_replicas_of_bucket_and_stream(
     stream_at, bucket_at
 ):
+    """`mnc` doesn't change a size limit while NATS is still adding a replica.
+
+    The new replica could reserve more storage than its server has. The payload bucket (the object
+    store for oversized events) shares storage with the event stream, so mnc waits for both.
+    """
     stream, bucket = _Stream("cs", assigned_at=stream_at), _Stream("OBJ", assigned_at=bucket_at)
     await _raise_limit(SharedStorage(stream=stream, bucket=bucket).fit_bucket, bucket)
     assert 2 <= bucket.updated_at < 2.5
@@ -48,6 +53,10 @@ async def test_resizing_the_payload_bucket_waits_for_pending_replicas_of_bucket_
 
 @virtual_time
 async def test_resizing_a_stream_fails_if_a_new_replica_stays_pending():
+    """`mnc` doesn't change a stream's size limit while NATS is still adding a replica.
+
+    If the replica isn't added within a few seconds, mnc raises an error and leaves the limit as is.
+    """
     stream = _Stream("cs", assigned_at=3600)
     with pytest.raises(NatsUnavailableError, match="waiting for its new replicas"):
         await _raise_limit(SharedStorage(stream=stream, bucket=_Stream("OBJ")).fit_stream, stream)
@@ -56,6 +65,11 @@ async def test_resizing_a_stream_fails_if_a_new_replica_stays_pending():
 
 @virtual_time
 async def test_resizing_the_payload_bucket_does_not_wait_for_replicas_of_an_unlimited_stream():
+    """`mnc` resizes the object store for large payloads while the event stream gains a replica.
+
+    Normally mnc would wait, because the two share their reserved storage. But a stream without a
+    size limit reserves nothing.
+    """
     stream, bucket = _Stream("cs", assigned_at=3600, max_bytes=-1), _Stream("OBJ")
     await _raise_limit(SharedStorage(stream=stream, bucket=bucket).fit_bucket, bucket)
     assert bucket.updated_at == 0

@@ -474,21 +474,29 @@ def _planned(planner, row):
 
 @pytest.mark.parametrize("row", _ROWS.values(), ids=_ROWS)
 def test_new_and_moved_collections_get_the_expected_start_position_and_pause_state(row):
-    """Each row lists the stored checkpoints and markers, and the plan that must result from them.
+    """A collection "moves" when mnc is reconfigured with another stream or checkpoint collection.
 
-    A wrong plan would skip changes, or publish a paused collection.
+    It must keep its position and stay paused if it was, whereas a new collection starts from now.
+    Each case lists the stored checkpoints and markers, and the startup steps that must result.
     """
     assert _planned(plan_relocation, row) == (row.plan, list(row.answers))
 
 
 @pytest.mark.parametrize("row", _CHECKPOINTS.values(), ids=_CHECKPOINTS)
 def test_the_same_checkpoint_is_planned_whether_or_not_the_collection_has_an_owner_yet(row):
-    """In a cluster, the checkpoint is stored before the collection is assigned to an instance."""
+    """In a cluster, a collection's first checkpoint is stored before an instance is assigned to it.
+
+    That early step must choose the same start position and pause state as the owner would.
+    """
     assert _planned(plan_checkpoint, row) == (row.plan, list(row.answers))
 
 
 def test_checkpoint_planning_ignores_snapshot_requests_and_markers_in_other_streams():
-    """Only the instance that owns the collection handles those, as only it may write markers."""
+    """In a cluster, a collection's first checkpoint is stored before an instance is assigned to it.
+
+    That early step doesn't start a requested snapshot, or search previously used streams for the
+    collection's marker. Both are left to the future owner, which alone may write markers.
+    """
     row = Row(_NEW._replace(requests=Requests(snapshot=SnapshotRequest(100))), _settles())
     assert _planned(plan_checkpoint, row) == (row.plan, [])
 

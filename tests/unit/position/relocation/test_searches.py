@@ -32,17 +32,22 @@ _A_MINUTE_EARLIER = ResumeToken.before(token(5).cluster_time.seconds - 60)
 def test_collection_discovery_resumes_from_old_markers_after_the_checkpoints_were_dropped(
     fields, database, expected
 ):
-    """The search for new collections resumes one minute before a marker from before the drop.
+    """If the checkpoint collection is dropped, the search for new collections loses its position.
 
-    If the marker's collection was itself dropped and released, the search resumes exactly at the
-    marker, so that it doesn't find that collection again.
+    The search then restarts one minute before the newest marker's position, so that it finds
+    collections created in the meantime. If that marker is the final one of a dropped collection,
+    the search restarts exactly there, to avoid finding and publishing that collection again.
     """
     markers = [marker_at(at(5), **fields)]
     assert before_markers(markers, database=database, checkpoints_id=ID) == expected
 
 
 def test_discovery_in_a_database_resumes_from_this_connectors_latest_checkpoint():
-    """Another connector's checkpoint may be past collections that this connector hasn't found."""
+    """After a change of settings, the search for new collections may have no checkpoint of its own.
+
+    It continues from the latest one that this connector saved under earlier settings. Using another
+    connector's later checkpoint could skip collections that this connector hasn't found yet.
+    """
     moved = [
         OtherCheckpoint("old", "ours", token(5), at(5)),
         OtherCheckpoint("reports", "theirs", token(9), at(9)),
@@ -53,8 +58,12 @@ def test_discovery_in_a_database_resumes_from_this_connectors_latest_checkpoint(
     assert predecessor_in_database(moved=[[], []], wider=None, connector="ours") is None
 
 
-def test_discovery_across_databases_prefers_this_connectors_earlier_position():
-    """Another connector's position is a fallback, and only if it also covered all databases."""
+def test_discovery_across_databases_continues_from_this_connectors_previous_discovery():
+    """A search for new collections in all databases starts without a checkpoint of its own.
+
+    It continues where this connector's previous search stopped, even if that covered one database.
+    Only if there was none does it use the position of another connector's search of all databases.
+    """
     foreign = [
         Search(ALL_DATABASES, "theirs", False, token(7)),
         Search(_DATABASE, None, False, token(9)),
@@ -68,7 +77,11 @@ def test_discovery_across_databases_prefers_this_connectors_earlier_position():
 
 
 def test_a_corrupt_checkpoint_is_an_error_only_if_discovery_would_resume_from_it():
-    """Starting from the current time instead would skip changes without a warning."""
+    """The search for new collections continues from the checkpoint of this connector's last search.
+
+    If that checkpoint is corrupt, mnc raises an error, because starting from now would silently
+    skip changes. An unrelated connector's corrupt checkpoint is ignored.
+    """
     damaged = Search(_DATABASE, "ours", False, CheckpointRefusedError("damaged"))
     assert predecessor_everywhere([damaged], "theirs") is None
     with pytest.raises(CheckpointRefusedError):

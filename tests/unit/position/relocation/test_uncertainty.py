@@ -27,9 +27,10 @@ _A_MINUTE_EARLIER = ResumeToken.before(token(5).cluster_time.seconds - 60)
 def test_collection_discovery_reports_a_gap_if_this_connector_ran_before_with_other_checkpoints(
     fields, database, expected
 ):
-    """Old markers reveal the earlier run, and collections created since may have been missed.
+    """With a new checkpoint collection, the search for new collections has no position to resume.
 
-    Other connectors' markers are ignored, so a second connector's first start reports nothing.
+    Collections created during the switch may be missed, so mnc warns if this connector's old
+    markers show that it ran before. Other connectors' markers cause no warning.
     """
     marker = marker_at(at(5), **{"checkpoints_id": "earlier", "connector": "ours"} | fields)
     since = unsearched_since([marker], database=database, connector="ours", checkpoints_id=ID)
