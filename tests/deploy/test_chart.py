@@ -37,7 +37,7 @@ def test_the_chart_is_up_to_date():
 
 
 def test_the_chart_deploys_the_same_resources_as_kustomize(tmp_path):
-    """Users who switch between Helm and kustomize keep the same instances."""
+    """The Helm chart and the kustomize base render equivalent manifests, so users can switch."""
     image = {"repository": "mnc", "tag": "x"}
     chart = _deployed(
         {"image": image, "spreadOverNodes": "ScheduleAnyway"}, tmp_path, "--is-upgrade"
@@ -67,10 +67,10 @@ def test_setting_values_reach_the_config_map_unchanged(tmp_path):
     ],
 )
 def test_the_charts_default_max_age_applies_only_to_new_streams(tmp_path, values, expected):
-    """A default NATS_STREAM_MAX_AGE would delete old events from an existing stream.
+    """The Helm chart sets NATS_NEW_STREAM_MAX_AGE by default, which leaves existing streams alone.
 
-    The chart can't limit the default to installations, because Argo CD renders upgrades the same
-    way.
+    A default NATS_STREAM_MAX_AGE would delete old events on an upgrade. The chart can't set it only
+    on the first installation, because under Argo CD every upgrade looks like one.
     """
     data = _deployed(values, tmp_path)["ConfigMap"]["data"]
     assert {name: it for name, it in data.items() if name.endswith("MAX_AGE")} == expected
@@ -84,7 +84,11 @@ def test_the_values_schema_rejects_a_misspelt_setting():
 
 
 def test_the_documented_steps_make_the_runbook_links_of_alerts_absolute(tmp_path):
-    """A pager needs absolute URLs. Neither the Helm nor the shell recipe changes anything else."""
+    """The Prometheus alerts link to runbooks by relative paths, which don't work from a pager.
+
+    The manual gives Helm values and a shell command that turn the paths into full URLs. Both must
+    leave the rest of the alert rules unchanged.
+    """
     page = (ROOT / "docs" / "operations.md").read_text()
     values, command = re.findall(r"```\w+\n(.*?)```", page, re.DOTALL)
     (tmp_path / ".k8s").symlink_to(ROOT / ".k8s")

@@ -52,7 +52,10 @@ def _terraform():
 
 @pytest.mark.parametrize("declared", [_nack, _terraform])
 def test_mnc_does_not_modify_a_stream_declared_with_nack_or_terraform(deploy, declared):
-    """The tool would revert any change by mnc, and capture would restart each time."""
+    """Terraform and NACK, the NATS controller for Kubernetes, enforce a stream's configuration.
+
+    They would revert any change by mnc, and capture would restart each time.
+    """
     deployment = deploy(make_stream=False)
     stream = deployment.stream
     config = declared()

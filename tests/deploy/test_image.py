@@ -84,7 +84,7 @@ def test_only_the_state_volume_is_writable_in_the_container(engine):
 
 
 def test_the_image_has_the_runtime_packages_but_no_build_tools(engine):
-    """The image omits pip, hatchling and pytest, but includes the compiled transcoder."""
+    """The image omits pip, hatchling and pytest, but has mnc's C extension for BSON to JSON."""
     packages = engine.run("sh", "-c", "ls /app/bin /app/lib/python*/site-packages").split()
     assert {"mnc", "trio", "pymongo_auth_aws"} <= set(packages)  # an extra can't be added later
     assert not [name for name in packages if name.startswith(("pip", "hatchling", "pytest"))]
@@ -148,7 +148,11 @@ def test_the_health_check_fails_if_mnc_is_not_running(engine):
 def test_a_container_needs_at_most_120_mb_plus_its_inflight_limit_during_a_nats_outage(
     start, deploy, start_own_mongod, nats_server
 ):
-    """The backlog of events is about as large as the limit, yet the container isn't killed."""
+    """The container's memory is limited to 120 MB plus PUBLISH_MAX_INFLIGHT_BYTES.
+
+    While NATS is unreachable, MongoDB receives about that much data. mnc must publish it all
+    afterwards, without being killed for running out of memory.
+    """
     limit = 120_000_000 + Settings.model_fields["publish_max_inflight_bytes"].default
     text = "x" * 900_000
     documents = limit // len(text)

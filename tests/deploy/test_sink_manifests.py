@@ -51,8 +51,8 @@ def _assert_separate(manifests):
             assert not selector.items() <= labels[not is_sink].items(), kind
 
 
-def test_the_sink_is_off_by_default(tmp_path):
-    """An upgrade with unchanged values deploys nothing new."""
+def test_the_helm_chart_deploys_no_postgres_sink_by_default(tmp_path):
+    """A Helm upgrade with unchanged values must not start an additional service."""
     assert templated({}, tmp_path) == templated({}, tmp_path, chart=chart_without_sink(tmp_path))
 
 
@@ -71,12 +71,16 @@ def test_the_chart_deploys_the_same_postgres_sink_as_kustomize(tmp_path):
 
 @pytest.mark.parametrize("release", ["mnc", "mnc-postgres"])
 def test_no_selector_in_the_chart_matches_both_mnc_and_sink_pods(tmp_path, release):
-    """A sink isn't counted in mnc's disruption budget, or bound by its network policy."""
+    """The Postgres sink's pods must not fall under mnc's disruption budget or network policy."""
     _assert_separate(templated({"postgresSink": _ENABLED}, tmp_path, release=release))
 
 
 def test_no_selector_in_a_kustomize_overlay_matches_both_mnc_and_sink_pods(tmp_path):
-    """The overlay includes the monitoring component, which relabels all of its resources."""
+    """The Postgres sink's pods must not fall under mnc's disruption budget or network policy.
+
+    The overlay includes the monitoring component, which adds labels to the overlay's resources and
+    so could make the sink's resources look like mnc's.
+    """
     rendered("base")  # skips the test without kustomize
     k8s = os.path.relpath(ROOT / ".k8s", tmp_path)
     overlay = {
@@ -91,6 +95,7 @@ def test_no_selector_in_a_kustomize_overlay_matches_both_mnc_and_sink_pods(tmp_p
 
 
 def test_the_chart_passes_special_characters_in_arguments_and_settings_unchanged(tmp_path):
+    """Values such as `$(x): y` reach the Postgres sink unaltered by YAML or Kubernetes."""
     values = {
         "collections": ODD_NAMES,
         "options": ["--schema", "$(x): y"],
@@ -104,7 +109,10 @@ def test_the_chart_passes_special_characters_in_arguments_and_settings_unchanged
 
 @pytest.mark.parametrize(("own", "stream"), [({}, "shop"), ({"NATS_STREAM_NAME": "crm"}, "crm")])
 def test_the_sink_inherits_the_stream_name_from_mnc_but_no_credentials(tmp_path, own, stream):
-    """The NATS user of mnc can publish events, which a sink must not be able to do."""
+    """In the Helm chart, the Postgres sink reads mnc's stream but needs its own NATS user.
+
+    The NATS user of mnc can publish events, which the sink must not be able to do.
+    """
     values = {
         "secretName": "connector",
         "settings": {"NATS_STREAM_NAME": "shop", "NATS_USER": "connector"},
@@ -130,13 +138,19 @@ def test_the_sink_inherits_the_stream_name_from_mnc_but_no_credentials(tmp_path,
     ],
 )
 def test_helm_rejects_invalid_values_for_the_sink(tmp_path, values, named):
-    """Plain-text passwords are invalid too, because anybody who can list pods could read them."""
+    """The chart validates the Postgres sink's values, and also rejects plain-text passwords.
+
+    Anybody who can list pods could read such a password.
+    """
     with pytest.raises(AssertionError, match=f"(?s)schema.*{named}"):
         sink_container({**_ENABLED, **values}, tmp_path)
 
 
 def test_one_broken_table_neither_restarts_the_sink_nor_blocks_a_rollout():
-    """The probes use /livez, because /readyz fails while any one table is incomplete."""
+    """The Postgres sink's Kubernetes probes use /livez instead of /readyz.
+
+    /readyz fails as long as any one table is missing changes, even if all other tables are fine.
+    """
     (container,) = the("postgres-sink", "Deployment", _NAME)["spec"]["template"]["spec"][
         "containers"
     ]
@@ -147,6 +161,7 @@ def test_one_broken_table_neither_restarts_the_sink_nor_blocks_a_rollout():
 
 
 def test_prometheus_scrapes_the_sink_under_the_job_name_that_its_alerts_use():
+    """With another `job` label, the Postgres sink's alert rules would match no metrics."""
     monitor = the("postgres-sink/monitoring", "PodMonitor", _NAME)["spec"]
     pod = the("postgres-sink", "Deployment", _NAME)["spec"]["template"]
     job = pod["metadata"]["labels"][monitor["jobLabel"]]

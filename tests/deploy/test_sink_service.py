@@ -54,6 +54,7 @@ def launch(tmp_path, settings):
 
 
 def test_the_launcher_script_passes_shellcheck():
+    """The launcher is the script `mnc-postgres`, which starts the Postgres sink for systemd."""
     output_of(linter("shellcheck"), _FOLDER / "mnc-postgres")
 
 
@@ -70,7 +71,10 @@ def test_the_launcher_script_passes_shellcheck():
 def test_one_off_sink_commands_reuse_the_service_settings_except_the_http_options(
     launch, settings, given, expected
 ):
-    """A command such as `--verify` can't bind the HTTP port while the service is running."""
+    """An operator can run `mnc-postgres --verify` with the Postgres sink's systemd settings.
+
+    The HTTP options are left out, because the running service already occupies the port.
+    """
     path = settings / "arguments"
     path.write_text(path.read_text().replace("#--schema", "--schema"))
     arguments, environment = launch(*given)
@@ -81,7 +85,10 @@ def test_one_off_sink_commands_reuse_the_service_settings_except_the_http_option
 
 @pytest.mark.parametrize("newline", ["\n", "\r\n"])
 def test_the_launcher_passes_special_characters_in_settings_unchanged(launch, settings, newline):
-    """The settings files may have Windows line endings, and may lack a final newline."""
+    """The script that starts the Postgres sink must not expand `$HOME`, `*` or quotes in settings.
+
+    The settings files may also have Windows line endings, and may lack a final newline.
+    """
     value = "$HOME %n 'a' \"b\" \\n `id` * #"
     (settings / "arguments").write_text(newline.join(["--schema=a b", "", "--", *ODD_NAMES]))
     (settings / "environment").write_text(newline.join(["# a", "", f"PGAPPNAME={value}"]))
@@ -91,6 +98,10 @@ def test_the_launcher_passes_special_characters_in_settings_unchanged(launch, se
 
 
 def test_a_malformed_variable_is_reported_without_its_value(launch, settings):
+    """The Postgres sink's start script rejects an environment line that isn't `NAME=value`.
+
+    The error must not quote the line, which may contain a password.
+    """
     (settings / "environment").write_text("export NATS_PASSWORD=CANARY\n")
     with pytest.raises(AssertionError, match="must be NAME=value") as raised:
         launch()
@@ -149,9 +160,10 @@ def _assert_alerts_match(metrics):
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_the_installed_sink_service_replicates_into_a_postgres_table(tmp_path, sink_servers):
-    """The installer keeps existing settings, and neither enables nor starts the service.
+    """The Postgres sink is installed as a systemd service, and the test runs the unit's command.
 
-    The running sink exports the metrics that its alerts use.
+    The installer keeps existing settings, and neither enables nor starts the service. The running
+    sink exports the metrics that its alerts use.
     """
     machine = tmp_path / "machine"
     settings = machine / "etc" / "mnc-postgres"

@@ -49,7 +49,10 @@ def test_the_units_have_a_low_systemd_security_exposure_score(path):
 
 
 def test_the_sink_shares_no_credentials_with_mnc():
-    """The NATS user of mnc can publish events, which a sink must not be able to do."""
+    """The systemd units of the Postgres sink and of mnc load separate credentials.
+
+    The NATS user of mnc can publish events, which the sink must not be able to do.
+    """
     pattern = re.compile(r"^(?:User|Group|LoadCredential)=.+$", re.MULTILINE)
     of_sink = set(pattern.findall(_SINK_UNIT.read_text()))
     assert len(of_sink) == 4

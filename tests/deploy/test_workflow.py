@@ -26,7 +26,10 @@ def test_ci_tests_each_supported_python_version():
 
 
 def test_each_suite_that_ci_only_samples_runs_in_full_every_night():
-    """Without the nightly run, some tests would never run against some server versions."""
+    """To save time, regular CI runs only a subset of the tests in some suites (`--sample`).
+
+    Without the nightly run, some tests would never run against some server versions.
+    """
     steps = re.findall(r"^step (.* --sample.*)", (ROOT / ".ci" / "run").read_text(), re.MULTILINE)
     servers = _WORKFLOW["jobs"]["servers"]["strategy"]["matrix"]["server"]
     sampled = {it.replace(" --sample", "") for it in steps} | {

@@ -86,9 +86,11 @@ def test_moving_the_stream_to_another_node_is_not_reported_as_a_full_disk(deploy
 def test_the_documented_repair_fixes_replicas_that_diverged_in_a_power_failure(
     deploy, start_own_nats, tmp_path, rounds
 ):
-    """The operator scales the stream to one replica and back, and takes a snapshot if needed.
+    """After a power failure, the NATS replicas of a stream can hold different messages.
 
-    Afterwards, `mnc verify` passes whichever NATS node leads the stream.
+    As the manual advises, the test scales the stream to one replica and back, and runs `mnc
+    snapshot` if needed. `mnc verify` then finds that the stream matches MongoDB, whichever NATS
+    node leads the stream.
     """
     cluster = NatsCluster(start_own_nats)
     deployment = deploy_replicated(cluster, deploy)

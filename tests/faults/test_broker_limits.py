@@ -66,7 +66,8 @@ def _state(deployment):
 def test_a_crash_of_a_full_nats_server_causes_no_loss_or_duplicates(deploy, start_own_nats, kind):
     """The server is killed as soon as the stream, account or server storage limit is reached.
 
-    The risk is that the restarted server completes an atomic batch that it had only partly stored.
+    At a limit, nats-server may store only part of an atomic batch, and then try to complete the
+    batch when it restarts. A consumer must still receive every event exactly once.
     """
     config, settings = _limit(kind, replicas=1)
     server = start_own_nats(extra_config=config)
@@ -120,10 +121,10 @@ def test_a_leader_crash_in_a_full_nats_cluster_causes_no_loss_or_duplicates(
 
 @pytest.mark.sample
 def test_restarting_nats_at_the_account_storage_limit_loses_no_event(deploy, start_own_nats):
-    """Large and small events alternate, and only the small ones still fit into the account.
+    """Large and small events alternate, and only the small ones still fit into the NATS account.
 
-    The risk is that the restarted server completes an atomic batch without its large events, so
-    that the stored position skips them.
+    A restarted nats-server tries to complete a partly stored atomic batch. If it stored the small
+    events and the marker but not the large events, mnc would resume after them and lose them.
     """
     server = start_own_nats(extra_config=_account(_LIMIT_BYTES))
     deployment = deploy(
@@ -143,9 +144,10 @@ def test_restarting_nats_at_the_account_storage_limit_loses_no_event(deploy, sta
 
 
 def test_publishing_resumes_after_an_atomic_batch_failed_on_a_full_server(deploy, start_own_nats):
-    """nats-server counts the failed batch as in flight until the server restarts.
+    """A batch that failed for lack of storage must not block all later events.
 
-    The server allows only one batch in flight here, yet mnc must continue once space is freed.
+    nats-server counts the failed batch as unfinished until the server restarts, and here it allows
+    only one unfinished batch at a time. mnc must still publish once space is freed.
     """
     limits = "limits: {batch: {max_inflight_per_stream: 1}}"
     server = start_own_nats(extra_config=f"jetstream: {{max_file_store: {_LIMIT_BYTES}, {limits}}}")

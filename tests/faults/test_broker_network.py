@@ -122,9 +122,10 @@ def test_network_latency_to_nats_causes_no_retries(deploy, link):
 
 
 def test_large_documents_are_published_over_a_slow_link(deploy, link):
-    """At 1 Mbit/s, a 900 kB document takes longer than the usual ping and ack timeouts.
+    """At 1 Mbit/s, sending a 900 kB document to NATS outlasts the usual ping and ack timeouts.
 
-    The proxy's buffers hide the progress at first, so the connector may reconnect once.
+    mnc must not keep abandoning the upload as a dead connection. It may reconnect once, because the
+    buffers of the test's throttling proxy hide the upload's progress at first.
     """
     deployment = deploy(NATS_SERVER_URL=nats_url(link.port))
     connector = deployment.start_ready()

@@ -16,7 +16,11 @@ from tests.support.waiting import wait_until
 
 @pytest.mark.short_timers("retries")
 def test_a_full_stream_that_empties_by_expiry_gets_no_duplicates(deploy, start_own_nats):
-    """The stream fills up in the middle of a batch, and the stored part expires before a retry."""
+    """At its size limit, the stream stores the first events of a batch and rejects the rest.
+
+    The stored events expire before mnc retries, so the stream no longer shows that they were
+    published. A consumer has already read them, and must not receive them again.
+    """
     limits = {"NATS_STREAM_MAX_AGE": "12s", "NATS_STREAM_MAX_BYTES": "1MiB"}
     server = start_own_nats()
     deployment = deploy(nats_server=server, collections=["users"], make_stream=False, **limits)

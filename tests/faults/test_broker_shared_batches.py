@@ -164,9 +164,10 @@ def scene(request, deploy, start_own_nats):
 
 @pytest.mark.parametrize(("seed", "rounds"), [(1, 0), pytest.param(2, 30, marks=SOAK)])
 def test_an_interrupted_batch_of_many_collections_stores_each_event_once(scene, seed, rounds):
-    """The batch is interrupted by a cut connection, a stalled connector or a NATS crash.
+    """`mnc` can combine the events and markers of many collections in one atomic batch.
 
-    Afterwards, an older version of mnc can resume from the positions that such batches stored.
+    Such a batch is interrupted by a cut connection, a stalled connector or a NATS crash. Finally,
+    an older version of mnc must be able to resume from the markers that these batches stored.
     """
     rng = random.Random(seed)
     steps = [
@@ -191,9 +192,10 @@ def test_an_interrupted_batch_of_many_collections_stores_each_event_once(scene, 
 
 
 def test_a_competing_connector_causes_conflicts_only_for_the_collections_it_watches(scene):
-    """A second connector publishes 3 of the 30 collections that the first one batches together.
+    """One connector combines 30 collections in its batches, and a second also publishes 3 of them.
 
-    The other 27 collections report no write conflict, and every event is stored once.
+    One outdated fence makes NATS reject a whole combined batch. The first connector must report a
+    failed fence only for those 3 collections, and every event must be stored once.
     """
     contested = _COLLECTIONS[:3]
     deployment = scene.deployment

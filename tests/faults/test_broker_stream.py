@@ -120,7 +120,11 @@ def test_publishing_continues_after_the_stream_is_purged_deleted_or_recreated(de
 
 
 def test_publishing_continues_when_the_stream_keeps_one_message_per_subject(deploy):
-    """Every event is acknowledged once, and the events that the stream retains are in order."""
+    """With `max_msgs_per_subject=1`, NATS deletes an event when a newer one has the same subject.
+
+    mnc must not treat these deletions as a failure: it publishes each event once, and the events
+    that remain in the stream are in order.
+    """
     deployment = deploy()
     connector = deployment.start_ready()
     with deployment.writer(seed=1) as writer:
@@ -141,9 +145,10 @@ def test_publishing_continues_when_the_stream_keeps_one_message_per_subject(depl
 
 
 def test_events_purged_before_they_were_checkpointed_are_republished(deploy):
-    """After a crash and a purge of the stream, mnc resumes from its older checkpoint.
+    """`mnc` crashes, and a purge removes the marker, so mnc resumes from its older checkpoint.
 
-    NATS rejects the events until its duplicate window has passed, so mnc has to retry them.
+    NATS still remembers the ids of the purged events and rejects them as duplicates. mnc has to
+    retry until the duplicate window has passed.
     """
     deployment = deploy(make_stream=False, CHECKPOINT_INTERVAL_S="60")
     create_stream(deployment.nats_url, deployment.stream, duplicate_window_s=4)

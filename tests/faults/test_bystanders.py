@@ -9,7 +9,10 @@ from tests.support.waiting import wait_until
 def test_the_soak_tests_background_consumers_survive_a_nats_crash_and_a_deleted_stream(
     deploy, start_own_nats, tmp_path
 ):
-    """The soak test needs load from consumers throughout, not only until its first fault."""
+    """The soak test, a long run with injected faults, uses helper consumers to put load on NATS.
+
+    If these helpers stopped at the first fault, the rest of the run would lack that load.
+    """
     server = start_own_nats()
     deployment = deploy(nats_server=server, make_stream=False, NATS_SUBJECT=PARTITIONED)
     stream = deployment.stream

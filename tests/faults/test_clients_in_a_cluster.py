@@ -330,7 +330,11 @@ def test_client_libraries_report_every_loss_of_events_and_raise_no_false_alarm(
 def test_clients_fetch_large_payloads_while_new_object_store_replicas_catch_up(
     start_own_nats, consume
 ):
-    """JetStream may serve a read from a new replica, on which a stored payload looks missing."""
+    """Payloads too large for a message are kept in a NATS object store, here scaled to 3 replicas.
+
+    JetStream may serve a read from a new replica that doesn't have the payload yet. The client
+    libraries must still deliver the document instead of reporting it as missing.
+    """
     stream = Stream(NatsCluster(start_own_nats, extra_config=_SLOW_CATCH_UP + nats_config()))
     url, bucket = stream.cluster.url, PAYLOAD_BUCKET["name"]
     stream.ask(f"STREAM.CREATE.{bucket}", PAYLOAD_BUCKET)
@@ -346,9 +350,9 @@ def test_clients_fetch_large_payloads_while_new_object_store_replicas_catch_up(
 
 
 def test_clients_read_from_the_nats_node_that_leads_the_stream(start_own_nats, consume):
-    """A follower may lag, which would stall a client or look like lost events.
+    """A NATS node with a lagging replica would stall a client library, or make events look lost.
 
-    After a leader election, the clients move to the new leader.
+    After the stream elects a new leader, the clients move their JetStream consumers to that node.
     """
     stream = Stream(NatsCluster(start_own_nats, extra_config=nats_config()))
     stream.insert(1)

@@ -62,9 +62,10 @@ def test_random_faults_in_an_mnc_cluster_cause_no_loss_or_duplicates(scene, faul
 
 
 def test_a_rolling_restart_that_adds_a_collection_captures_its_first_writes(deploy, tmp_path):
-    """Writes begin as soon as one instance is ready with the new setting.
+    """The instances restart one by one with an additional collection in MONGO_WATCH_COLLECTIONS.
 
-    The leader restarts last, so it has not yet assigned the collection to any instance.
+    Writes to that collection begin after the first restart. The leader restarts last, so the
+    collection has no owner yet, but those early writes must still be published.
     """
     deployment = deploy(collections=COLLECTIONS)
     *watched, new = COLLECTIONS
@@ -90,8 +91,9 @@ def test_a_rolling_change_of_the_default_database_causes_no_loss_or_duplicates(
 ):
     """MONGO_DATABASE is changed and changed back, while the same collections stay watched.
 
-    The cluster can't reuse its Raft log: unqualified names such as `orders` would mean other
-    collections, and after the change back its ownership epochs would be older than the stream's.
+    The cluster has to start a new Raft log each time, because a name such as `orders` in the old
+    log would now mean another database's collection. After the change back, the original log is
+    unusable too: the stream has since recorded newer owners of the collections.
     """
     deployment = deploy(mongod=start_own_mongod(), collections=("orders", "leads"))
     deployment.settings |= {"MONGO_DATABASE": "shop", "MONGO_WATCH_COLLECTIONS": before}

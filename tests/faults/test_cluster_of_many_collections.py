@@ -66,10 +66,12 @@ def test_a_cluster_with_many_collections_survives_failovers_and_a_wiped_disk(  #
     max_payload_bytes,
     election_timeout_s,
 ):
-    """No event is lost or duplicated, although the Raft snapshot exceeds NATS' `max_payload`.
+    """No event is lost or duplicated when the leader is killed twice and once loses its disk.
 
-    The small run shares its machine with other tests, so it has a long election timeout. The full
-    run uses the default and reports the number of elections, which is three at best.
+    The wiped instance needs the Raft snapshot, which lists so many collections that it exceeds
+    NATS' `max_payload`. The small variant of this test has a long election timeout, because it
+    shares its machine. The full-size variant uses the default and reports the number of elections,
+    ideally three.
     """
     names = [f"{_PREFIX}{uuid4().hex}" for _ in range(count)]
     busy, woken = names[: count // 100], names[-_WOKEN:]

@@ -105,7 +105,10 @@ def _write(database, rng, *, until):
 @pytest.mark.sample
 @pytest.mark.parametrize("rounds", [4, pytest.param(20, marks=SOAK)])
 def test_a_bucket_matches_its_collection_after_crashes_a_drop_and_a_rename(deploy, rounds):
-    """The connector is killed repeatedly during random writes, yet the KV bucket converges."""
+    """The connector is killed repeatedly during random writes, yet the KV bucket converges.
+
+    The bucket is a NATS key-value store that mirrors the collection's current documents.
+    """
     deployment = deploy(MONGO_WATCH_COLLECTIONS="users", **_SETTINGS)
     rng = random.Random(7)
     deployment.db["users"].insert_many({"_id": number, "n": 0} for number in range(1000, 1200))
@@ -124,7 +127,11 @@ def test_a_bucket_matches_its_collection_after_crashes_a_drop_and_a_rename(deplo
 
 
 def test_enabling_a_bucket_snapshots_each_document_only_once(deploy):
-    """One snapshot fills the new KV bucket. A later drop or restart repeats no document."""
+    """When NATS_KV_BUCKET is first set, a snapshot copies the existing documents to the KV bucket.
+
+    Neither dropping the collection nor restarting mnc afterwards may cause a document to be
+    snapshotted a second time.
+    """
     deployment = deploy(MONGO_WATCH_COLLECTIONS="users", **_SETTINGS)
     users = deployment.db["users"]
     users.insert_many({"_id": number} for number in range(50))
@@ -148,7 +155,11 @@ def test_enabling_a_bucket_snapshots_each_document_only_once(deploy):
 
 
 def test_a_bucket_is_updated_when_the_included_fields_change(deploy):
-    """A new MONGO_INCLUDE_FIELDS also applies to documents that are never written again."""
+    """After MONGO_INCLUDE_FIELDS changes, every document in the KV bucket has the new fields.
+
+    The bucket is a NATS key-value store that mirrors the collection's current documents. Documents
+    that are never written again in MongoDB must be updated too.
+    """
     deployment = deploy(MONGO_WATCH_COLLECTIONS="users", **_SETTINGS)
     ada = {"_id": "ada", "name": "Ada", "ssn": 7, "city": "Rome"}
     deployment.db["users"].insert_one(ada)
@@ -164,7 +175,11 @@ def test_a_bucket_is_updated_when_the_included_fields_change(deploy):
 
 
 def test_a_new_bucket_ignores_older_messages_in_the_stream(deploy):
-    """The stream already holds events in other formats, and malformed messages from elsewhere."""
+    """A new KV bucket must contain only the collection's current documents.
+
+    NATS fills the bucket by copying messages from the stream. Here the stream already holds events
+    in other payload formats and malformed messages from other publishers, which must stay out.
+    """
     deployment = deploy(MONGO_WATCH_COLLECTIONS="users,movies")
     operations = "insert,update,replace,delete,drop,snapshotBegin,snapshotEnd"
     for settings in (
@@ -194,7 +209,11 @@ def test_a_new_bucket_ignores_older_messages_in_the_stream(deploy):
 
 
 def test_a_bucket_is_rebuilt_after_mnc_ran_without_the_bucket_setting(deploy):
-    """Without NATS_KV_BUCKET, NATS keeps copying events into the bucket, in the wrong format."""
+    """NATS itself copies messages from the stream into a KV bucket, whatever mnc's settings are.
+
+    While mnc runs without NATS_KV_BUCKET, the bucket therefore receives whole change events instead
+    of plain documents. Once the setting is back, the bucket must match the collection again.
+    """
     deployment = deploy(MONGO_WATCH_COLLECTIONS="users", **_SETTINGS)
     users = deployment.db["users"]
     users.insert_many({"_id": number} for number in range(10))
@@ -243,9 +262,10 @@ def test_a_bucket_created_by_the_user_is_adopted_unless_it_has_unrelated_keys(de
 
 
 def test_a_bucket_created_by_an_older_mnc_version_keeps_working_after_an_upgrade(deploy):
-    """The new version completes a half-filled KV bucket without reading any document twice.
+    """The new version completes a half-filled KV bucket without snapshotting any document twice.
 
-    It also repairs a bucket that the old version left attached to a previous stream.
+    After a change of NATS_STREAM_NAME, the old version leaves the bucket copying from the previous
+    stream. The new version repairs that too.
     """
     deployment = deploy(MONGO_WATCH_COLLECTIONS="users", **_SETTINGS)
     earlier = released_version(_FIRST_VERSION)
@@ -278,7 +298,10 @@ def test_a_bucket_created_by_an_older_mnc_version_keeps_working_after_an_upgrade
 
 
 def test_documents_stay_in_the_bucket_after_their_events_expire(deploy):
-    """Large documents, whose payloads are in the object store, also stay readable."""
+    """The KV bucket that mirrors a collection is not subject to the stream's retention.
+
+    Large documents, for which the bucket only refers to the NATS object store, also stay readable.
+    """
     deployment = deploy(MONGO_WATCH_COLLECTIONS="users", **_SETTINGS)
     change_stream(deployment.nats_url, deployment.stream, max_age=2 * _NS)
     users = deployment.db["users"]
@@ -291,7 +314,11 @@ def test_documents_stay_in_the_bucket_after_their_events_expire(deploy):
 
 
 def test_an_upgrade_restores_large_documents_whose_payloads_expired(deploy):
-    """An older mnc version let payloads expire while the KV bucket still referred to them."""
+    """For a large document, the KV bucket holds only a reference to the NATS object store.
+
+    An older mnc version let those objects expire, which left dangling references. After the
+    upgrade, the documents must be readable again.
+    """
     deployment = deploy(MONGO_WATCH_COLLECTIONS="users", **_SETTINGS)
     change_stream(deployment.nats_url, deployment.stream, max_age=2 * _NS)
     deployment.db["users"].insert_one({"_id": 1, "text": "x" * 2_000_000})
@@ -317,9 +344,11 @@ def test_an_upgrade_restores_large_documents_whose_payloads_expired(deploy):
 
 @pytest.mark.short_timers("retries")
 def test_bucket_updates_stop_while_the_stream_has_delete_markers_enabled(deploy):
-    """The delete markers that NATS writes when events expire would erase the KV bucket's keys.
+    """With `subject_delete_marker_ttl`, NATS writes a tombstone when a subject's events expire.
 
-    mnc reports the setting. The bucket keeps its keys, and catches up once the setting is off.
+    Copied into the KV bucket that mirrors the collection, these "delete markers" would erase
+    documents that still exist. So mnc suspends the copying and reports the setting. The bucket
+    catches up once the setting is off.
     """
     deployment = deploy(MONGO_WATCH_COLLECTIONS="users", **_SETTINGS)
     users = deployment.db["users"]

@@ -76,13 +76,13 @@ def _place_first_consumers(monkeypatch, server):
 
 
 @pytest.mark.parametrize("version", [None, pytest.param(OLD_SERVERS[0], marks=pytest.mark.soak)])
-async def test_readers_get_all_messages_even_if_they_start_on_a_lagging_replica(
+async def test_mnc_reads_its_stream_to_the_end_even_if_it_starts_on_a_lagging_nats_replica(
     nursery, start_own_nats, monkeypatch, version
 ):
-    """A reader must not mistake the last message of a NATS replica for the end of the stream.
+    """The last message on a lagging NATS replica must not be mistaken for the end of the stream.
 
-    That mistake would leave events behind when a document is erased from the stream, and leave the
-    keys of a dropped collection in its KV bucket.
+    mnc reads streams to find what to delete: the events of a document that an operator erases, or a
+    dropped collection's keys in a KV bucket. Stopping early would leave some of them behind.
     """
 
     def start(*arguments, extra_config, **options):

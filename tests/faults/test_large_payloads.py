@@ -105,9 +105,10 @@ def test_crashes_while_large_payloads_are_uploaded_cause_no_loss_or_duplicates(
 def test_documents_with_very_long_ids_are_published_once_across_crashes(
     deploy, start_own_nats, seed, rounds
 ):
-    """An `_id` has up to 2.6 MB here, and the resume token in the checkpoint still stays short.
+    """A resume token embeds the `_id`, up to 2.6 MB here, yet the checkpoint must stay small.
 
-    The limit is about 2.7 MB, because MongoDB's reply holds the id twice as is and twice in hex.
+    MongoDB can't report ids above about 2.7 MB, because its 16 MiB reply holds the id twice as is
+    and twice in hex.
     """
     rng = random.Random(seed)
     deployment = deploy(nats_server=start_own_nats())

@@ -140,10 +140,11 @@ def test_an_unreadable_event_stops_its_collection_until_the_operator_skips_ahead
 def test_recovery_from_a_nats_restore_needs_no_oplog_from_before_the_backup(
     deploy, forgetful, start_own_nats, tmp_path, lacks_collection
 ):
-    """A collection was idle for so long that its last event in the backup has left the oplog.
+    """After NATS is restored from a backup, mnc republishes the event that came after the backup.
 
-    mnc still republishes the event that the restore lost, even if the backup holds neither events
-    nor a position marker of that collection.
+    The collection's previous event is so old that it has left the oplog, so mnc must resume from
+    just before the lost event instead. This also works if the backup holds neither events nor a
+    marker of that collection.
     """
     server = start_own_nats()
     deployment = deploy(mongod=forgetful, nats_server=server, collections=["users", "movies"])

@@ -77,9 +77,10 @@ def operations(found):
 
 
 def test_a_document_that_moves_to_another_shard_stays_in_the_kv_bucket(cluster, deploy):
-    """MongoDB reports a move as an insert and a delete, and mnc turns the delete into a replace.
+    """MongoDB reports a move as an insert on the new shard and a delete on the old one.
 
-    Moves that happen while the connector is down are handled in the same way.
+    If the delete came last, it would remove the document from the KV bucket that mirrors the
+    collection. So mnc publishes it as a replace, also for moves made while mnc was down.
     """
     deployment = deploy(mongod=cluster, collections=("users",), **_BUCKET)
     name = shard_users(cluster, deployment)
@@ -101,9 +102,11 @@ def test_a_document_that_moves_to_another_shard_stays_in_the_kv_bucket(cluster, 
 def test_a_document_that_moves_when_it_first_gets_a_shard_key_stays_in_the_kv_bucket(
     cluster, deploy
 ):
-    """The old shard's delete event has no shard key, so it resembles an ordinary delete.
+    """MongoDB reports a move between shards as an insert and a delete of the same `_id`.
 
-    mnc still recognises the move, and publishes real deletes unchanged.
+    Here the document had no shard key before, so the delete looks like one from an unsharded
+    collection. mnc must still publish it as a replace, so that the KV bucket keeps the document.
+    Real deletes are published unchanged.
     """
     deployment = deploy(mongod=cluster, collections=("users", "movies"), **_BUCKET)
     shard_users(cluster, deployment)
@@ -129,9 +132,10 @@ def test_a_document_that_moves_when_it_first_gets_a_shard_key_stays_in_the_kv_bu
 
 @pytest.mark.parametrize("key", ["_id", "region", "address.zip"])
 async def test_a_bulk_lookup_finds_updated_documents_on_all_shards(cluster, deploy, key):
-    """Fetching full documents in bulk gives the same events as MongoDB's `updateLookup`.
+    """In a bulk lookup, mnc itself queries the full documents for many update events at once.
 
-    The data includes a document without the shard key, and an unsharded collection.
+    The events must equal those from MongoDB's per-event `updateLookup`. The data includes a
+    document without the shard key, and an unsharded collection.
     """
     deployment = deploy(mongod=cluster)
     db, uri = deployment.db, cluster.database_uri(deployment.database)
@@ -150,7 +154,11 @@ async def test_a_bulk_lookup_finds_updated_documents_on_all_shards(cluster, depl
 async def test_a_bulk_lookup_finds_a_document_that_moved_to_another_shard_after_its_update(
     cluster, deploy
 ):
-    """MongoDB's `updateLookup` would search under the old shard key and find no full document."""
+    """In a bulk lookup, mnc itself queries the full documents for many update events at once.
+
+    The update event has the document's old shard key. MongoDB's own `updateLookup` would search
+    under that key and find nothing.
+    """
     deployment = deploy(mongod=cluster)
     db, uri = deployment.db, cluster.database_uri(deployment.database)
     name = shard_users(cluster, deployment)
@@ -166,7 +174,11 @@ async def test_a_bulk_lookup_finds_a_document_that_moved_to_another_shard_after_
 
 
 async def test_a_document_that_changed_shards_is_looked_up_in_its_own_database(cluster, deploy):
-    """The default database in MONGO_URI holds another tenant's document with the same `_id`."""
+    """When a document moves between shards, mnc queries MongoDB for its current version.
+
+    The default database in MONGO_URI holds another tenant's document with the same `_id`. Querying
+    that database would publish the wrong tenant's data.
+    """
     own, other = deploy(mongod=cluster), deploy(mongod=cluster)
     name = shard_users(cluster, own)
     for tenant in (own, other):
@@ -181,7 +193,11 @@ async def test_a_document_that_changed_shards_is_looked_up_in_its_own_database(c
 
 
 async def test_a_bulk_lookup_does_not_confuse_documents_with_the_same_id(cluster, deploy):
-    """When two shards hold the same `_id`, mnc falls back to MongoDB's own `updateLookup`."""
+    """In a bulk lookup, mnc itself queries the full documents for many update events at once.
+
+    When two shards hold the same `_id`, the result is ambiguous, so mnc falls back to MongoDB's
+    per-event `updateLookup`.
+    """
     deployment = deploy(mongod=cluster)
     db, uri = deployment.db, cluster.database_uri(deployment.database)
     shard_users(cluster, deployment)
@@ -193,7 +209,11 @@ async def test_a_bulk_lookup_does_not_confuse_documents_with_the_same_id(cluster
 
 
 def test_moves_between_shards_are_captured_through_a_load_balancer(cluster, deploy):
-    """Connections alternate between two mongos routers, and only one has the change stream."""
+    """A load balancer alternates mnc's connections between two mongos routers.
+
+    mnc runs an extra query for documents that move between shards. Capture must not fail, although
+    the change stream's cursor exists on only one of the routers.
+    """
     deployment = deploy(mongod=cluster, collections=("users",), **_BUCKET)
     name = shard_users(cluster, deployment)
     ports = [cluster.add_router() for _ in range(2)]
@@ -242,10 +262,10 @@ def test_the_pipeline_and_excluded_fields_apply_to_documents_that_changed_shards
 def test_moved_documents_are_published_even_if_the_pipeline_output_exceeds_16_mib(
     cluster, deploy, start_own_nats
 ):
-    """MONGO_PIPELINE quadruples the size of documents that have moved to another shard.
+    """`mnc` fetches documents that changed shards itself, and has MongoDB apply MONGO_PIPELINE.
 
-    Events that only exceed MongoDB's reply limit together are published whole. An event that
-    exceeds the limit alone is marked as truncated.
+    Here the pipeline quadruples each document. Five 4 MB results don't fit into one 16 MiB reply,
+    but are all published in full. The event with a 20 MB result is marked as truncated.
     """
     copies = {f"fullDocument.copy{number}": "$fullDocument.text" for number in range(3)}
     deployment = deploy(
@@ -295,7 +315,11 @@ def test_a_delete_event_from_a_dropped_database_does_not_stop_capture(cluster, d
 def test_pending_events_are_published_after_a_view_replaces_a_sharded_collection(
     cluster, deploy, options
 ):
-    """Full-document lookups for these events now reach a view or a time series collection."""
+    """While mnc is down, a collection is updated and renamed, and a view takes over its name.
+
+    When mnc catches up, the queries for the updates' full documents reach the view, which must not
+    stop capture. The test also covers a time series collection in place of the view.
+    """
     deployment = deploy(mongod=cluster, collections=("users",))
     name, database = shard_users(cluster, deployment), deployment.db
     deployment.start_ready().kill()
@@ -318,9 +342,10 @@ def test_a_snapshot_logs_that_two_shards_have_documents_with_the_same_id(cluster
 
 
 def test_a_consumer_ends_up_with_all_documents_after_move_primary(cluster, deploy):
-    """MongoDB may report `movePrimary` as a drop, so mnc has to publish the documents again.
+    """`movePrimary` moves a database to another shard, which MongoDB may report as a drop.
 
-    The database moves while the connector is down. A real drop still removes the documents.
+    A consumer discards its documents on a drop, so mnc has to publish them again. The database
+    moves while mnc is down. After a real drop, the consumer ends up with no documents.
     """
     settings = {"NATS_PAYLOAD": "document", "MONGO_SNAPSHOT": "when_needed"}
     watched = "insert,update,replace,delete,drop"
@@ -343,7 +368,10 @@ def test_a_consumer_ends_up_with_all_documents_after_move_primary(cluster, deplo
 
 
 def test_a_ddl_event_is_published_once_although_every_shard_reports_it(cluster, deploy):
-    """An index that is created, dropped and created again still yields two `createIndexes`."""
+    """Removing the shards' duplicates must not remove an operation that really happened twice.
+
+    An index that is created, dropped and created again yields two `createIndexes` events.
+    """
     watched = "create,createIndexes,dropIndexes,modify,drop"
     deployment = deploy(mongod=cluster, collections=("users",), MONGO_WATCH_OPERATIONS=watched)
     shard_users(cluster, deployment)
@@ -362,7 +390,11 @@ def test_a_ddl_event_is_published_once_although_every_shard_reports_it(cluster, 
 
 
 def test_renaming_a_sharded_collection_triggers_only_one_snapshot(cluster, deploy):
-    """Each shard reports the rename, and mnc is killed after it has published the first report."""
+    """A collection renamed to a watched name needs a snapshot, since its documents have no events.
+
+    Each shard reports the rename, and mnc is killed after publishing the first report. After the
+    restart, the other shard's report must not start a second snapshot.
+    """
     watched = "insert,update,replace,delete,rename,snapshotBegin,snapshotEnd"
     settings = {"MONGO_SNAPSHOT": "when_needed", "MONGO_WATCH_OPERATIONS": watched}
     deployment = deploy(mongod=cluster, collections=("users",), **settings)

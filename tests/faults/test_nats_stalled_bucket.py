@@ -55,7 +55,12 @@ def _stall(deploy, cluster, *, user):
 
 
 def test_mnc_repairs_a_stalled_kv_bucket_by_forcing_a_leader_election(deploy, start_own_nats):
-    """nats-server can stop copying events into a busy bucket when replicas are added to it."""
+    """nats-server can stop copying events into a busy bucket when replicas are added to it.
+
+    The bucket is a NATS key-value store that mirrors the collection's current documents. mnc
+    notices that the bucket is behind, and makes the bucket's NATS leader step down, which restarts
+    the copying.
+    """
     cluster = NatsCluster(start_own_nats, extra_config=DENYING)
     connector = _stall(deploy, cluster, user="operator")
     wait_until(
@@ -69,9 +74,10 @@ def test_mnc_repairs_a_stalled_kv_bucket_by_forcing_a_leader_election(deploy, st
 def test_readiness_shows_the_repair_command_if_mnc_may_not_repair_a_stalled_bucket(
     deploy, start_own_nats
 ):
-    """A stalled KV bucket needs a new leader, but mnc lacks the permission to force an election.
+    """nats-server can stop copying events into a KV bucket until the bucket elects a new leader.
 
-    The bucket catches up once the operator makes its leader step down.
+    Here mnc lacks the NATS permission to force that election, so `/readyz` shows the command to the
+    operator. The bucket catches up once its leader has stepped down.
     """
     users = DENYING.replace("STREAM.UPDATE", "STREAM.LEADER")
     cluster = NatsCluster(start_own_nats, extra_config=users)
@@ -86,7 +92,10 @@ def test_readiness_shows_the_repair_command_if_mnc_may_not_repair_a_stalled_buck
 def test_readiness_advises_a_nats_restart_for_a_stalled_bucket_with_one_replica(
     deploy, start_own_nats
 ):
-    """A leader election normally repairs a stalled KV bucket, but it needs a second replica."""
+    """nats-server can stop copying events from the stream into a KV bucket.
+
+    mnc normally fixes that by making the bucket elect a new leader, which needs a second replica.
+    """
     cluster = NatsCluster(start_own_nats, extra_config=DENYING)
     connector = _stall(deploy, cluster, user="operator")
     cluster.scale(_BUCKET, replicas=1)

@@ -50,9 +50,10 @@ class _Worker:
 def test_rejected_events_are_redelivered_despite_marker_cleanup_and_a_nats_restart(
     deploy, start_own_nats
 ):
-    """Removing mnc's old position markers from the stream must not cancel pending redeliveries.
+    """Durable consumers with and without a subject filter NAK events, and must get them all again.
 
-    Durable consumers with and without a subject filter NAK events, and finally handle them all.
+    mnc removes old markers with a JetStream rollup. NATS treats a rollup as a purge for consumers
+    whose filter includes the markers, which could cancel their pending redeliveries.
     """
     server = start_own_nats()
     deployment = deploy(nats_server=server, collections=["users"])
@@ -104,7 +105,8 @@ def test_a_new_consumer_without_a_subject_filter_gets_all_redeliveries(
 ):
     """The consumer is created while mnc is publishing, and at first NAKs every event.
 
-    No event is lost, even if mnc lacks the NATS permissions to discover consumers.
+    Removing old markers would cancel the redeliveries of a consumer without a filter, so mnc has to
+    leave them in the stream. This must work even if mnc lacks the permission to list consumers.
     """
     users = f"{{user: mnc, password: a-password, permissions: {{{permissions}}}}}, {{user: test}}"
     server = start_own_nats(extra_config=f"authorization {{users: [{users}]}}\nno_auth_user: test")

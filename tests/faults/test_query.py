@@ -135,7 +135,11 @@ def test_postgres_tables_and_kv_buckets_are_updated_when_the_query_changes(make_
 
 
 def test_an_upgrade_removes_rows_that_an_older_version_published_despite_the_query(make_world):
-    """After a rollback, the older mnc ignores MONGO_QUERY, so unwanted documents reach Postgres."""
+    """MONGO_QUERY selects the documents to publish, but an older mnc version ignores the setting.
+
+    After a rollback to that version, unwanted documents reach the Postgres sink's table. Upgrading
+    again must remove them.
+    """
     world = make_world(collections=["users"], MONGO_QUERY='{"n": 1}')
     connector = world.deployment.start_ready()
     world.sink("users")

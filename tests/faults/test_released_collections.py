@@ -72,8 +72,9 @@ def test_a_stale_leader_causes_no_duplicates_after_dropped_collections_are_clean
 def test_a_dropped_collection_keeps_its_warnings_and_accepts_commands_after_cleanup(
     deploy, tmp_path
 ):
-    """`mnc` deletes a dropped collection's checkpoint, but still reports its undelivered events.
+    """`mnc` cleans up after a dropped collection that matched a glob by deleting its checkpoint.
 
+    `mnc status` must still warn about the collection's dead letter and its unpublished drop event.
     Commands such as `mnc pause` still accept the name, so scripts keep working.
     """
     deployment = deploy(
@@ -152,7 +153,11 @@ def _inserted(deployment):
 
 
 def test_the_kv_bucket_of_a_dropped_collection_is_emptied_and_refilled_on_recreation(deploy):
-    """The database is dropped while mnc is down, and recreated after mnc has deleted its state."""
+    """The KV bucket that mirrors a collection must follow a drop that happened while mnc was down.
+
+    The whole database is dropped. The collection is recreated only after mnc has cleaned up its
+    state for the dropped one.
+    """
     deployment = deploy(
         collections=(),
         NATS_KV_BUCKET="{collection}",

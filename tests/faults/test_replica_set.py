@@ -349,7 +349,10 @@ READING_ONE = "readPreference=secondary&readPreferenceTags=use:analytics"
 
 
 def test_mnc_waits_if_the_only_member_that_matches_its_read_preference_lags(cluster, deploy):
-    """The secondary lacks the last published change, which mnc reports as lag, not as data loss."""
+    """`mnc` restarts on a secondary that hasn't yet replicated the last change that mnc published.
+
+    mnc must report replication lag and wait, instead of concluding that MongoDB lost the change.
+    """
     deployment = deploy(mongod=cluster)
     name, _ = cluster.secondaries()
     cluster.configure(name, tags={"use": "analytics"})
@@ -417,7 +420,10 @@ def test_pre_images_that_a_resynced_primary_lacks_are_read_from_other_members(
 
 
 def test_status_explains_latency_caused_by_slow_majority_replication(cluster, deploy):
-    """Writers with w:1 don't wait for replication, so users would blame mnc for the late events."""
+    """Change streams return a write only after a majority of the replica set has replicated it.
+
+    Applications that write with w:1 don't notice that delay, so users would blame mnc for it.
+    """
     deployment = deploy(mongod=cluster)
     delayed, lost = cluster.secondaries()
     cluster.configure(delayed, priority=0, secondaryDelaySecs=6)
@@ -436,7 +442,10 @@ def test_status_explains_latency_caused_by_slow_majority_replication(cluster, de
 
 
 def test_no_cursor_is_leaked_when_mnc_switches_between_replica_set_members(cluster, deploy):
-    """No member has the requested pre-images, so mnc opens a change stream on each in turn."""
+    """When a member lacks an event's pre-image, mnc tries a change stream on the other members.
+
+    Here no member has the pre-images, so mnc tries them all. No cursor may be left open afterwards.
+    """
     deployment = deploy(mongod=cluster, collections=("users",))
     settings = {
         "MONGO_URI": cluster.outside_uri(deployment.database),

@@ -232,10 +232,11 @@ def _flush_and_count_rollbacks(cluster, name):
 async def test_bulk_lookups_produce_the_same_events_as_mongodbs_update_lookup(
     cluster, client, seed
 ):
-    """When mnc fetches full documents in bulk, none is missing, mixed up or later rolled back.
+    """In a bulk lookup, mnc itself queries the full documents for many update events at once.
 
-    Three databases with 275 collections share names and ids. The seed chooses the changes, the
-    members, the options, the sizes of the replies and the order of the steps.
+    No document may be missing, belong to another event, or show a write that is later rolled back.
+    To provoke mix-ups, 275 collections in three databases reuse names and ids. A random seed
+    chooses the changes, replica set members, options, reply sizes and order of steps.
     """
     rng = random.Random(seed)
     comparison = _Comparison(cluster, client, rng)

@@ -55,7 +55,11 @@ def _wait_stored(deployment, *ids):
 
 
 def test_capture_through_a_mongos_resumes_after_a_connector_restart(cluster, deploy):
-    """`mnc` finds its last published event, although the mongos returns a later resume token."""
+    """On a restart, mnc checks that MongoDB's history still contains the last published event.
+
+    A mongos returns a resume token that is later than that event's own. The difference must not
+    make the check fail.
+    """
     deployment = deploy(mongod=cluster)
     other = f"{deployment.database}_crm"  # without checkpoints, whose events would follow
     deployment.settings["MONGO_WATCH_COLLECTIONS"] = f"{other}.users"
@@ -70,7 +74,11 @@ def test_capture_through_a_mongos_resumes_after_a_connector_restart(cluster, dep
 
 
 def test_new_collections_in_a_sharded_cluster_are_captured_promptly(cluster, deploy):
-    """The first event of a new collection must not trigger an oplog search, which takes 10 s."""
+    """Four new collections match the watched glob, and their first events must arrive quickly.
+
+    mnc must start each collection without an extra search of the oplog, which would take 10 s per
+    collection on a sharded cluster.
+    """
     deployment = deploy(mongod=cluster, collections=("orders_*",))
     deployment.start_ready()
     for number in range(4):
@@ -135,7 +143,11 @@ def test_a_frozen_shard_makes_the_instance_not_ready(cluster, deploy):
 def test_an_idle_collection_resumes_after_the_shard_with_its_last_event_is_removed(
     own_cluster, deploy
 ):
-    """`mnc` has read past the removal, so no event is missing, even if the checkpoint is older."""
+    """Removing a shard also removes its oplog, and with it the collection's last published event.
+
+    mnc was running during the removal and read every change. So it must resume instead of reporting
+    lost history, even if the collection's checkpoint predates the removal.
+    """
     deployment = deploy(mongod=own_cluster)
     own_cluster.shard_collection(f"{deployment.database}.movies", key="_id", split=5)
     connector = deployment.start_ready()
@@ -158,9 +170,11 @@ def test_an_idle_collection_resumes_after_the_shard_with_its_last_event_is_remov
 async def test_an_open_change_stream_delivers_all_pending_updates_of_a_removed_shard(
     own_cluster, deploy
 ):
-    """`mnc` must keep its cursor open, because a new cursor would omit the removed shard's events.
+    """A shard is removed while 600 of its updates are unread, and only the open cursor has them.
 
-    With such a backlog, mnc would normally reopen the cursor to fetch the documents in bulk.
+    With such a backlog, mnc would normally reopen the change stream without `updateLookup` and
+    fetch the documents itself, which is faster. Here it must not, because a new cursor would omit
+    the removed shard's events.
     """
     deployment = deploy(mongod=own_cluster)
     db = deployment.db
@@ -188,10 +202,11 @@ async def test_an_open_change_stream_delivers_all_pending_updates_of_a_removed_s
 async def test_a_bulk_lookup_that_fails_while_a_shard_is_removed_skips_no_event(
     own_cluster, deploy
 ):
-    """When fetching full documents in bulk fails, mnc has to reopen the change stream.
+    """In a bulk lookup, mnc itself queries the full documents for many update events at once.
 
-    Before MongoDB 8.0, a new change stream silently omits a removed shard. So mnc continues while
-    the shard is draining, but raises PositionLostError once the shard is removed.
+    If that query fails, mnc reopens the change stream, but before MongoDB 8.0 a new change stream
+    silently omits a removed shard. So mnc continues while the shard is still draining, and raises
+    PositionLostError once the shard is gone.
     """
     db = deploy(mongod=own_cluster).db
     own_cluster.shard_collection(f"{db.name}.users", key="_id", split=0)
@@ -230,9 +245,10 @@ async def test_a_bulk_lookup_that_fails_while_a_shard_is_removed_skips_no_event(
 async def test_a_failed_document_lookup_after_a_shard_removal_raises_position_lost(
     cluster, deploy, monkeypatch
 ):
-    """Retrying needs a new change stream, which would omit the removed shard's unread events.
+    """If fetching the full documents for update events fails, mnc normally reopens the cursor.
 
-    The test simulates the removal by patching the list of shards.
+    A new change stream would omit the removed shard's unread events, so mnc raises
+    PositionLostError instead. The test simulates the removal by patching the list of shards.
     """
     db = deploy(mongod=cluster).db
     db.users.insert_many([{"_id": number} for number in range(600)])

@@ -127,8 +127,8 @@ def test_mnc_and_the_postgres_sink_recover_from_silently_dropped_connections(
 ):
     """A proxy blackholes the connections to MongoDB, NATS and Postgres, one at a time.
 
-    The soak run also covers the manual's example consumers, and MongoDB requests with a fixed
-    timeout.
+    Each program must notice the silence and reconnect. The long variant of this test also covers
+    the manual's example consumers, and MongoDB requests other than change streams.
     """
     world = make_world(collections=(), MONGO_WATCH_COLLECTIONS="users,movies,n*")
     with ExitStack() as stack:

@@ -88,9 +88,10 @@ class _Shop:
 def test_a_sales_report_is_the_same_in_postgres_and_mongodb_after_crashes(
     make_world, start_own_nats, tmp_path, seed
 ):
-    """The sink, Postgres and NATS are each killed twice while 20 collections are replicated.
+    """The Postgres sink copies 20 collections; it, Postgres and NATS are each killed twice.
 
-    The tables have unique indexes and typed views, and Postgres rejects some of the documents.
+    The same report is then computed in both databases. The tables have unique indexes and views
+    with typed columns, and Postgres rejects some of the documents.
     """
     rng, nats = Random(seed), start_own_nats(tmp_path / "nats")
     with running_postgres() as postgres:

@@ -9,7 +9,11 @@ from tests.support.waiting import wait_until
 
 @pytest.mark.sample
 def test_a_snapshot_publishes_documents_with_very_long_ids(deploy):
-    """A header records the snapshot's last `_id`, and JetStream limits headers to 64 KiB."""
+    """A snapshot records its progress, the last `_id` that it has read, in a message header.
+
+    JetStream limits headers to 64 KiB. Ids of 47,000 characters must neither stop the snapshot nor
+    turn their documents into dead letters.
+    """
     deployment = deploy(collections=("users",), MONGO_SNAPSHOT="initial")
     deployment.db["users"].insert_many([{"_id": "x" * 47_000}, {"_id": "y" * 47_000}])
     deployment.expect_from_now()

@@ -126,9 +126,10 @@ def test_a_cluster_on_the_first_mnc_release_can_be_upgraded_with_downtime(deploy
 )
 @pytest.mark.short_timers("quiet checkpoints")
 def test_an_older_mnc_version_resumes_idle_collections_after_a_rollback(deploy, commit, how):
-    """The current version advances the checkpoints of idle collections in one shared document.
+    """The current version saves the positions of all idle collections in one MongoDB document.
 
-    Some older versions don't read that document, so a clean shutdown also updates each checkpoint.
+    Some older versions read only each collection's own checkpoint, so a clean shutdown updates
+    those too. No event may be lost or duplicated, whether mnc was shut down or killed.
     """
     names = tuple(f"c{number}" for number in range(25))
     deployment = deploy(collections=names)
@@ -162,7 +163,7 @@ def _changed(deployment, collection, operation):
 
 @pytest.mark.parametrize("commit", RELEASES)
 def test_a_running_snapshot_and_a_pause_survive_an_upgrade_and_a_rollback(deploy, tmp_path, commit):
-    """The snapshot keeps its filter and progress across mnc versions, and no bucket is rebuilt."""
+    """The snapshot keeps its filter and progress across versions, and no KV bucket is rebuilt."""
     deployment = deploy(
         collections=("users", "orders"),
         NATS_PAYLOAD="document",
@@ -324,7 +325,11 @@ def test_pending_snapshots_rewinds_and_pauses_survive_an_upgrade(deploy, tmp_pat
 def test_an_older_mnc_version_resumes_from_a_stream_with_outdated_position_markers(
     deploy, commit, keeps_them
 ):
-    """The current version leaves old markers in the stream if a consumer has no subject filter."""
+    """An older version must resume from the newest of a collection's several markers.
+
+    The current version leaves old markers in the stream while a consumer has no subject filter,
+    because removing them would cancel that consumer's redeliveries.
+    """
     deployment = deploy(collections=["users"])
     url, stream, markers = deployment.nats_url, deployment.stream, []
     consumer = {"stream_name": stream, "config": {"durable_name": "all", "ack_policy": "explicit"}}

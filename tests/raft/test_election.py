@@ -34,7 +34,11 @@ def _ask(raft, *, candidate=_B, term, ballot):
 
 @pytest.mark.parametrize("ballot", [Ballot.PRE_VOTE, Ballot.ELECTION])
 def test_a_voter_ignores_vote_requests_until_the_leaders_lease_expires(ballot):
-    """During the lease, even a request with a higher term is ignored (Raft dissertation §4.2.3)."""
+    """The lease is the period after a leader's last message in which a voter presumes it alive.
+
+    During the lease, even a request with a higher term is ignored, so that a rejoining node can't
+    depose a healthy leader (Raft dissertation §4.2.3).
+    """
     raft = _node(has_lease=True)
     for _ in range(ELECTION_TICKS - 1):
         raft.tick()

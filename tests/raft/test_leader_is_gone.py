@@ -23,7 +23,11 @@ def _report(group, names, gone=_A):
 
 
 def test_the_second_follower_replaces_a_crashed_leader_if_the_first_lacks_entries():
-    """Followers campaign in a fixed order, but only an up-to-date log wins (Raft paper §5.4.1)."""
+    """Followers that are notified of the leader's crash start elections in turn, in a fixed order.
+
+    The first in that order lacks a log entry, so it can't win (Raft paper §5.4.1). The second must
+    then win without waiting for an election timeout.
+    """
     group = _group()
     group.cut("ab")
     group["a"].propose(b"x")
@@ -36,7 +40,11 @@ def test_the_second_follower_replaces_a_crashed_leader_if_the_first_lacks_entrie
 
 
 def test_a_follower_honours_the_leaders_lease_until_it_is_notified_of_the_crash():
-    """A vote request from a node that knows of the leader's crash doesn't end the lease."""
+    """A follower grants no vote during the lease, the period after the leader's last message.
+
+    The application can end the lease early by notifying a node that the leader crashed. If only
+    node b is notified, c ignores b's vote request. Once c is notified too, b is elected.
+    """
     group = _group()
     group.crash("a")
     _report(group, "b")
@@ -49,7 +57,11 @@ def test_a_follower_honours_the_leaders_lease_until_it_is_notified_of_the_crash(
 
 @pytest.mark.parametrize("gone", ["b", "c", "z"])
 def test_a_crash_report_about_a_node_other_than_the_leader_starts_no_election(gone):
-    """Followers react only to a crash of the leader, which ignores reports about itself."""
+    """The application can notify Raft that a node crashed, to replace a dead leader sooner.
+
+    A notification about any other node changes nothing. The leader also ignores a false
+    notification of its own crash.
+    """
     group = _group()
     _report(group, "abc", gone=NodeId(gone))
     _report(group, "a")

@@ -34,7 +34,10 @@ def _fails(seed, profile):
 
 @pytest.mark.parametrize("name", sorted(MUTANTS.keys() - _FOUND_BY_SCRIPT.keys()))
 def test_random_simulations_detect_a_deliberate_raft_bug(name, monkeypatch):
-    """With a bug such as voting twice patched in, at least one of the regular seeds must fail."""
+    """With a bug such as voting twice patched in, the randomized Raft simulation must fail.
+
+    At least one of the seeds that the suite normally runs has to expose the bug.
+    """
     _install(name, monkeypatch)
     assert any(_fails(seed, MUTANTS[name].profile) for seed in range(SCHEDULES))
 

@@ -87,7 +87,10 @@ def test_an_acknowledgement_from_an_earlier_term_commits_nothing():
 
 
 def test_the_leader_ignores_a_delayed_conflict_reply():
-    """The follower's log already matches, so the leader resends nothing."""
+    """A follower sends a conflict reply to reject entries that don't line up with its log.
+
+    Here the reply arrives after the follower has caught up, so the leader must resend nothing.
+    """
     group = led_by_a("abc")
     group["a"].propose(b"x")
     group.run_until_idle()
@@ -107,7 +110,11 @@ def test_the_leader_ignores_a_delayed_conflict_reply():
 
 
 def test_a_conflict_reply_has_the_first_index_of_the_conflicting_term():
-    """The leader can then skip all entries of the conflicting term at once (Raft paper §5.3)."""
+    """A follower rejects an append if its own preceding entry has a different term.
+
+    Its reply names the index at which that term begins in its log, so the leader can back up by a
+    whole term instead of one entry at a time (Raft paper §5.3).
+    """
     group = Group("abc", disks={"a": _disk(3, 3, 3, 3), "b": _disk(2, 2, 2, 2)})
     group.elect("a")
     conflict = next(message for message in group.sent if isinstance(message, Conflict))
@@ -115,7 +122,11 @@ def test_a_conflict_reply_has_the_first_index_of_the_conflicting_term():
 
 
 def test_after_a_log_conflict_the_leader_resumes_after_its_last_entry_of_that_term():
-    """Entries of the conflicting term that both logs share aren't resent (Raft paper §5.3)."""
+    """A follower that rejects an append reports the term of its own mismatching entry.
+
+    If the leader also has entries of that term, both logs share them, so the leader sends only the
+    entries that follow (Raft paper §5.3).
+    """
     group = Group("abc", disks={"a": _disk(2, 2, 3, 3, 3), "b": _disk(2, 2, 2, 2, 2)})
     group.elect("a")
     to_b = [m for m in group.sent if isinstance(m, AppendEntries) and m.receiver == "b"]

@@ -18,8 +18,8 @@ _MORE = [pytest.param(range(n, n + 20_000), marks=SOAK) for n in (100_000, 200_0
 def test_raft_nodes_apply_the_same_entries_and_recover_after_random_faults(seeds, profile):
     """The simulator injects network partitions, crashes, lost disk writes and clock drift.
 
-    The profiles add membership changes, true and false crash reports, permanent node failures, and
-    interrupted snapshot transfers.
+    Variants of the test add membership changes, true and false notifications that a node crashed,
+    permanent node failures, and interrupted snapshot transfers.
     """
     for seed in seeds:
         simulate(seed, profile)

@@ -34,7 +34,11 @@ def test_the_leader_rejects_proposals_during_a_leadership_transfer():
 
 
 def test_a_delayed_leadership_transfer_still_succeeds_after_it_has_timed_out():
-    """The leader accepts proposals again, but a late TimeoutNow still gets the target elected."""
+    """TimeoutNow, the message that makes the chosen successor start an election, is delayed.
+
+    The leader gives up on the transfer and accepts proposals again. When the message finally
+    arrives, the successor is still elected.
+    """
     group = led_by_a("abc")
     group.lost = lambda message: isinstance(message, TimeoutNow)
     group["a"].transfer_leadership(_B)

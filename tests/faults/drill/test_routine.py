@@ -136,7 +136,11 @@ def test_the_backlog_of_a_nightly_consumer_fires_no_alert(scene):
 
 @pytest.mark.soak
 def test_a_new_worker_that_starts_with_almost_expired_events_fires_no_alert(scene):
-    """The stream keeps events for 40 s, and the worker catches up on a backlog that is 36 s old."""
+    """A new consumer that is catching up must not trigger the alert about expiring events.
+
+    The consumer is a worker, a service built on mnc's client library. The stream keeps events for
+    40 s, and the worker starts on a backlog that is already 36 s old.
+    """
     scene.deploy(NATS_STREAM_MAX_AGE="40s").start()
     stop = scene.repeat(lambda: scene.db.users.insert_one({}), every_s=0.2)
     scene.instance.run_for(36)
@@ -168,9 +172,10 @@ def test_creating_and_dropping_collections_fires_no_alert(scene):
 
 
 def test_a_denied_request_to_list_consumers_is_reported_and_not_repeated(scene):
-    """nats-server logs every denied request, so repeating the request would flood its log.
+    """`mnc` lists the stream's consumers to monitor them, but its NATS user may not do so here.
 
-    `mnc status` names the missing permission, and no alert fires.
+    nats-server logs every denied request, so retries would flood its log. `mnc status` names the
+    missing permission, and no alert fires.
     """
     own = (
         '{user: mnc, password: "a-password", permissions: {publish: {deny: "$JS.API.CONSUMER.>"}}}'

@@ -41,8 +41,9 @@ _READ = {
 
 
 def test_the_shared_test_vectors_are_up_to_date():
-    """The vectors are generated from the connector and the Python client's loss detection.
+    """The vectors are inputs and expected results that all three client libraries are tested on.
 
+    They are generated from the connector's code and the Python client's detection of lost events.
     If this test fails, run `python -m generate`.
     """
     assert files() == {FILE: FILE.read_text()}
@@ -50,7 +51,11 @@ def test_the_shared_test_vectors_are_up_to_date():
 
 @pytest.mark.parametrize("vector", _VECTORS["ids"], ids=lambda it: it["token"][:30])
 def test_the_python_client_converts_ids_to_subject_tokens_and_keys_and_back(vector):
-    """A consumer needs this to look a document up by `_id`, and to identify a deleted one."""
+    """A document's `_id` appears in encoded form in NATS subjects and in KV bucket keys.
+
+    A consumer encodes an `_id` to look its document up, and decodes one to identify a deleted
+    document.
+    """
     document_id, token, key = _READ[vector["type"]](vector["id"]), vector["token"], vector["key"]
     if vector["type"] == "other":
         with pytest.raises(TypeError):
@@ -66,12 +71,20 @@ def test_the_python_client_converts_ids_to_subject_tokens_and_keys_and_back(vect
 
 @pytest.mark.parametrize("payload", _VECTORS["payloads"])
 def test_a_document_with_a_payload_field_is_not_mistaken_for_an_object_store_reference(payload):
-    """`read` returns such a message unchanged, without contacting the object store."""
+    """`mnc` replaces an oversized message by a reference whose `payload` field names an object.
+
+    A user's document may have a field of that name too. The client's `read` function returns such a
+    message unchanged, without contacting the object store.
+    """
     assert asyncio.run(read(None, payload.encode())) == payload.encode()
 
 
 def test_the_python_client_decodes_changes_as_the_test_vectors_specify():
-    """Only an upsert has a document, whatever a pipeline has added to the other events."""
+    """The vectors are sample messages with the expected operation, action, key and document.
+
+    Only a change that stores a document (an upsert) exposes one, even if MONGO_PIPELINE has added a
+    document to other events.
+    """
     for it in _VECTORS["changes"]:
         change = to_change(Msg(None, it["subject"], headers=it["headers"]), it["data"].encode())
         names = "operation", "action", "key", "document"
@@ -110,7 +123,11 @@ def _make(url, stream, subject, **config):
 def test_the_key_value_example_stays_in_sync_after_a_nats_restart_and_a_recreated_bucket(
     language, start_own_nats, tmp_path
 ):
-    """The watchers of the NATS libraries would silently miss documents in a recreated bucket."""
+    """The example program mirrors a NATS KV bucket into a JSON file.
+
+    It must also pick up the documents of a deleted and recreated bucket, which the KV watchers of
+    the NATS libraries would silently miss.
+    """
     command = install_example(language, tmp_path)
     data_dir, copy = tmp_path / "nats", tmp_path / "users.json"
     nats = start_own_nats(data_dir)
@@ -162,7 +179,10 @@ def _next(url, position=""):
 def test_follow_raises_after_unread_messages_are_evicted_or_the_stream_is_recreated(
     start_own_nats, monkeypatch
 ):
-    """Without `ChangesLostError`, a sink would lack those changes, and nobody would notice."""
+    """The Python client's `follow`, which reads the stream, raises `ChangesLostError` at a gap.
+
+    Otherwise a downstream store would lack those changes, and nobody would notice.
+    """
     url = start_own_nats().url
     _make(url, "cs", "cs.>", max_msgs=10)
 
@@ -198,7 +218,11 @@ def test_follow_raises_after_unread_messages_are_evicted_or_the_stream_is_recrea
 def test_an_expired_change_is_detected_although_an_older_marker_remains(
     start_own_nats, monkeypatch
 ):
-    """Markers never expire, so the stream's first sequence number doesn't reveal the loss."""
+    """The Python client raises `ChangesLostError` if an event expired before it was read.
+
+    Expiry normally shows as a rise in the stream's first sequence number. Here an older marker,
+    which never expires, keeps that number unchanged.
+    """
     monkeypatch.setattr("mnc_client.QUIET_S", 1)
     url = start_own_nats().url
     _make(url, "cs", "cs.>", max_age=3 * 10**9, allow_msg_ttl=True)
@@ -214,7 +238,10 @@ def test_an_expired_change_is_detected_although_an_older_marker_remains(
 
 
 def test_follow_skips_no_message_while_nats_is_frozen(start_own_nats, monkeypatch):
-    """If the client mistook a late reply for an idle stream, its position would skip ahead."""
+    """The Python client's `follow` advances its offset when it finds that the stream is idle.
+
+    If it mistook a frozen server's silence for an idle stream, it would skip unread messages.
+    """
     monkeypatch.setattr("mnc_client.QUIET_S", 1)
     nats = start_own_nats()
     _make(nats.url, "cs", "cs.>")
@@ -254,7 +281,11 @@ def test_a_message_that_is_dropped_in_transit_is_fetched_again(lost, start_own_n
 
 
 def test_reading_a_payload_that_was_overwritten_in_the_object_store_is_an_error(start_own_nats):
-    """The client checks the digest in the event, since the store's own digest is replaced too."""
+    """An oversized event is kept in the object store, and its message holds a SHA-256 digest.
+
+    The client must check that digest, because overwriting the object also replaces the digest that
+    the object store keeps.
+    """
     url = start_own_nats().url
     place = {"bucket": "cs_payloads", "object": "82", "sha256": sha256(b"original").hexdigest()}
     reference = json.dumps({"_id": {"_data": "82"}, "payload": place}, separators=(",", ":"))
@@ -273,7 +304,10 @@ def test_reading_a_payload_that_was_overwritten_in_the_object_store_is_an_error(
 def test_an_idle_reader_waits_with_one_long_pull_and_still_receives_the_next_event(
     start_own_nats, monkeypatch
 ):
-    """A sink with hundreds of tables would otherwise poll for each of them every second."""
+    """With `idle_pull_s`, the Python client sends one long pull request instead of polling.
+
+    Otherwise a Postgres sink with hundreds of idle tables would poll NATS for each every second.
+    """
     monkeypatch.setattr("mnc_client.QUIET_S", 3600)
     url = start_own_nats().url
     _make(url, "cs", "cs.>")

@@ -158,7 +158,11 @@ def test_clients_decode_the_same_changes_from_any_subject_layout_and_payload_for
 
 
 def test_clients_find_the_document_key_in_events_from_earlier_mnc_versions(unlinked, consume):
-    """Those events have no key header, and their subjects don't always end with the key."""
+    """The client libraries normally take a change's key, its encoded `_id`, from a header.
+
+    Events from earlier mnc versions lack that header, and their subjects don't always end with the
+    key. The clients then derive it from the payload or the `ce-subject` header.
+    """
     uuid = {"$binary": {"base64": "VQ6EAOKbQdSnFkRmVUQAAA==", "subType": "04"}}
     keys = []
     for subject, document_id, key in [
@@ -188,7 +192,10 @@ def test_clients_find_the_document_key_in_events_from_earlier_mnc_versions(unlin
     ids=["MONGO_FULL_DOCUMENT=off", "NATS_PAYLOAD=field:body"],
 )
 def test_an_update_without_its_document_is_an_error(payload, headers, unlinked, consume):
-    """Otherwise a sink would mistake the update for a delete."""
+    """The client libraries raise an error if mnc's settings leave the document out of an update.
+
+    Otherwise an application could take the missing document to mean that it was deleted.
+    """
     publish_message(unlinked.nats.url, "cs.users.update.1", payload, headers)
     consume(unlinked.nats).expect_error("no_document", naming="NATS_PAYLOAD")
 
@@ -196,10 +203,10 @@ def test_an_update_without_its_document_is_an_error(payload, headers, unlinked, 
 def test_an_update_without_a_post_image_is_not_reported_as_a_delete(
     start_own_nats, deploy, consume
 ):
-    """A sink would otherwise remove a document that still exists.
+    """With MONGO_FULL_DOCUMENT=whenAvailable, an update can lack a document that still exists.
 
-    The test covers a running consumer, a consumer of one partition, and a consumer that starts
-    after MONGO_FULL_DOCUMENT has been changed back.
+    The client libraries raise an error, whether they read the whole collection or one partition. A
+    client that starts after the setting is back to `updateLookup` delivers the update as a no-op.
     """
     subjects = "{stream}.{collection}.{partition:2}.{operation}.{id}"
     stream = LinkedStream(start_own_nats, deploy, NATS_SUBJECT=subjects)
@@ -233,10 +240,11 @@ def test_an_update_without_a_post_image_is_not_reported_as_a_delete(
 def test_an_update_without_a_document_is_not_reported_as_a_delete_in_any_payload_format(
     settings, start_own_nats, deploy, consume
 ):
-    """Each format represents a missing document differently.
+    """Each NATS_PAYLOAD format represents an update's missing full document differently.
 
-    The update is reported as `unreadable` while the collection's marker shows mnc's settings, and
-    has the action `none` after the marker is purged.
+    The client libraries read mnc's settings from the marker. If the settings explain the missing
+    document, the clients label the update `unreadable`. Once the marker is purged, they can't know
+    the cause, and label it `none` (nothing to apply).
     """
     stream = LinkedStream(start_own_nats, deploy, **settings)
     stream.insert([1])
@@ -252,7 +260,11 @@ def test_an_update_without_a_document_is_not_reported_as_a_delete_in_any_payload
 def test_an_update_with_a_null_document_is_a_delete_only_if_a_delete_follows_in_the_batch(
     unlinked, consume
 ):
-    """MongoDB's `updateLookup` returns null if the document was deleted before the lookup."""
+    """MongoDB's `updateLookup` returns null if the document was deleted before the lookup.
+
+    The client libraries report such an update as a delete if the batch that they fetched also holds
+    the document's delete event. Otherwise they report it as a change with nothing to apply.
+    """
     key = {"documentKey": {"_id": 1}}
     update = json.dumps({"operationType": "update", **key, "fullDocument": None}).encode()
     publish_message(unlinked.nats.url, "cs.users.update.1", update)
@@ -282,7 +294,11 @@ def test_a_consumer_that_starts_from_now_skips_old_events_only_on_its_first_star
 
 
 def test_nak_warns_that_it_has_no_effect(unlinked, consume):
-    """JetStream users expect `nak()` to cause a redelivery, which these clients don't do."""
+    """Calling `nak()` on a message from mnc's client libraries logs one warning.
+
+    JetStream users expect a redelivery, but these readers track their progress with an offset
+    instead of acknowledgements.
+    """
     unlinked.insert([1, 2])
     consumers = consume(unlinked.nats, nak=True).run().expect("id", [1, 2])
     consumers.wait(lambda it: it.log.lower().count("nak() has no effect") == 1, "one warning")
@@ -291,9 +307,11 @@ def test_nak_warns_that_it_has_no_effect(unlinked, consume):
 def test_a_consumer_of_one_partition_can_receive_drops_and_snapshot_boundaries(
     start_own_nats, deploy, consume
 ):
-    """Without these events, a sink would keep the documents of a dropped collection.
+    """A partition is a subset of a collection's documents, with its own subjects.
 
-    The client logs a warning if it lacks the NATS permission to read them.
+    Drops and the start and end events of snapshots belong to no partition, but a consumer needs
+    them to remove stale documents. The client logs a warning if it lacks the NATS permission to
+    read them.
     """
     permissions = manual_permissions()
     permissions["publish"].append("$JS.API.CONSUMER.CREATE.cs.*")
@@ -345,9 +363,10 @@ def _wait_for_event(stream, name):
 def test_a_consumer_of_one_partition_gets_collection_wide_events_only_if_it_opts_in(
     partitioned, consume
 ):
-    """Consumers that share a table would erase each other's rows on a snapshot or a drop.
+    """A partition is a subset of a collection's documents, with its own subjects.
 
-    The same applies to a rename.
+    Drops, renames and the start and end of a snapshot make a consumer delete rows. They need the
+    `collectionEvents` option, because consumers that share a table could erase each other's rows.
     """
     partitioned.insert([1, 4])
     assert partitioned.deployment.run("snapshot", "users", "--wait").returncode == 0
@@ -368,7 +387,12 @@ def test_a_consumer_of_one_partition_gets_collection_wide_events_only_if_it_opts
 def test_a_saved_position_stays_valid_when_the_collection_events_option_is_toggled(
     partitioned, consume
 ):
-    """The last message read may not match the new filter, which must not look like a purge."""
+    """With `collectionEvents`, a client that reads part of a collection also gets its drops.
+
+    A client saves its offset at a drop event, and restarts without the option. Its subject filter
+    now hides that event, which the client must not mistake for a purge. The reverse switch works
+    too.
+    """
     follow = partial(consume, partitioned.nats, collection="users", subject="cs.users.1.>")
     with_events = partial(follow, user="admin", collectionEvents=True)
     partitioned.insert([4])
@@ -415,9 +439,10 @@ def test_a_consumer_with_a_database_qualified_collection_name_can_start_before_m
 
 
 def test_a_damaged_large_payload_is_an_error(linked, consume):
-    """A missing or corrupt object must not cause a wrong document or an endless wait.
+    """An oversized event is kept in the object store, and its message holds only a reference.
 
-    The consumer must not receive the object store reference in place of the document either.
+    If the object is missing or corrupt, the client libraries must raise an error. They must not
+    wait forever, or deliver a wrong document or the reference itself.
     """
     linked.insert([0])
     linked.insert([1], text=_LARGE)
@@ -462,7 +487,11 @@ def test_a_killed_consumer_resumes_without_gaps_or_duplicates(linked, consume):
 def test_a_batch_cut_short_by_its_size_limit_has_the_position_of_its_last_message(
     unlinked, consume
 ):
-    """If the position covered all fetched messages, a restarted consumer would skip the rest."""
+    """A client library returns changes in batches, each with the position to resume from.
+
+    The client may have fetched more messages than fit into the batch. If the position covered those
+    too, a restarted consumer would skip them.
+    """
     url, key = unlinked.nats.url, {"_id": 1}
     unlinked.ask("STREAM.CREATE.OBJ_cs_payloads", PAYLOAD_BUCKET)
     event = {"operationType": "insert", "documentKey": key, "fullDocument": key}
@@ -475,9 +504,10 @@ def test_a_batch_cut_short_by_its_size_limit_has_the_position_of_its_last_messag
 
 
 def test_a_message_that_never_reaches_the_client_is_fetched_again(unlinked, consume):
-    """The server counts the message as delivered, and that count reveals the gap to the client.
+    """The test steals a message by pulling it from the client's JetStream consumer.
 
-    The events here don't refer to their predecessors, so nothing else would.
+    The client must notice the gap in JetStream's delivery sequence numbers. Nothing else reveals
+    the gap here, because the events lack the header that points to the previous event.
     """
     unlinked.insert([1])
     consumers = consume(unlinked.nats, subject="cs.users.>").read(1)
@@ -548,7 +578,10 @@ def test_a_consumer_survives_a_nats_server_crash_and_an_offline_stream(start_own
 def test_clients_and_mnc_tail_work_in_a_nats_account_that_requires_three_replicas(
     start_own_nats, deploy, consume, tmp_path
 ):
-    """A hosted account may have only the R3 tier, but consumers default to one replica."""
+    """A hosted NATS account may allow only resources with three replicas (the R3 tier).
+
+    The JetStream consumers that the client libraries and `mnc tail` create default to one replica.
+    """
     operator, creds = Operator(), tmp_path / "user.creds"
     creds.write_text(operator.creds())
     tier = {"disk_storage": 2**30, "streams": 10, "consumer": 100}
@@ -587,7 +620,11 @@ def test_clients_fetch_a_backlog_in_small_batches_over_a_slow_network(start_own_
 def test_each_client_keeps_only_one_jetstream_consumer_under_strict_consumer_limits(
     linked, consume
 ):
-    """The temporary consumers for markers and payloads go away without an extra permission."""
+    """A client library creates extra JetStream consumers to read markers and large payloads.
+
+    These must disappear soon after use, although the client has no permission to delete consumers
+    and the streams set `consumer_limits`. Only the consumer for events remains.
+    """
     linked.insert(range(3), text=_LARGE)
     limits = {"consumer_limits": {"inactive_threshold": 20 * 10**9, "max_ack_pending": 1}}
     for name in ("cs", "OBJ_cs_payloads"):
@@ -603,7 +640,11 @@ def test_each_client_keeps_only_one_jetstream_consumer_under_strict_consumer_lim
 
 
 def test_a_client_continues_after_its_jetstream_consumer_has_expired(start_own_nats, consume):
-    """The stream's `consumer_limits` may allow less time than a batch takes to apply."""
+    """NATS deletes a consumer that is inactive for longer than the stream's limit allows.
+
+    That can happen while the application is processing a batch, so the client library must create a
+    new consumer and continue.
+    """
     limits = {"inactive_threshold": 10**8, "max_ack_pending": 1}
     stream = UnlinkedStream(start_own_nats, config={"consumer_limits": limits})
     stream.insert([1, 2, 3])
@@ -614,7 +655,10 @@ def test_a_client_continues_after_its_jetstream_consumer_has_expired(start_own_n
 
 
 def test_clients_work_when_max_consumers_allows_only_one_consumer_each(start_own_nats, consume):
-    """To read the marker, a client briefly gives up the JetStream consumer for its events."""
+    """A client library normally uses one JetStream consumer for events and another for the marker.
+
+    If the stream has no room for the second, the client briefly gives up the first.
+    """
     stream = UnlinkedStream(start_own_nats, config={"max_consumers": 3})
     stream.insert([1])
     consumers = consume(stream.nats).run()
@@ -661,7 +705,11 @@ def _expect_loss(stream, consume, remove):
 
 
 def test_the_expiry_of_unread_events_is_reported_as_lost_changes(stream, consume):
-    """An old marker stays in the stream, so the first sequence number doesn't show the loss."""
+    """The client libraries raise an error if events expired before they were read.
+
+    Expiry normally shows as a rise in the stream's first sequence number. Here an older marker
+    stays in the stream and keeps that number unchanged.
+    """
 
     def expire():
         stream.limit(max_age=10**9)
@@ -672,9 +720,10 @@ def test_the_expiry_of_unread_events_is_reported_as_lost_changes(stream, consume
 
 @pytest.mark.parametrize("limit", [{"max_msgs": 4}, {"max_bytes": 600}], ids=["count", "size"])
 def test_unread_messages_evicted_by_a_stream_limit_are_reported_as_lost(limit, unlinked, consume):
-    """Events here don't refer to their predecessors, so only the stream's `first_seq` shows it.
+    """The client libraries detect the loss because the stream now starts after their offset.
 
-    Earlier versions of mnc publish such events.
+    Nothing else reveals it here: as in earlier mnc versions, the events lack the header that points
+    to the previous event.
     """
     _expect_loss(unlinked, consume, lambda: unlinked.limit(**limit))
 
@@ -683,7 +732,11 @@ def test_unread_messages_evicted_by_a_stream_limit_are_reported_as_lost(limit, u
 def test_unread_keys_evicted_by_a_key_value_buckets_limit_are_reported_as_lost(
     limit, unlinked, consume
 ):
-    """A count or size limit removes current values, whereas an overwritten value is harmless."""
+    """A client library that reads a KV bucket raises an error if a limit evicted unread keys.
+
+    Unlike an overwritten value, an evicted one has no newer value that the client would get
+    instead.
+    """
     bucket = {"name": "KV_users", "subjects": ["$KV.users.>"], "max_msgs_per_subject": 1}
     unlinked.ask("STREAM.CREATE.KV_users", bucket | limit | {"discard": "old"})
 
@@ -716,7 +769,10 @@ def test_a_purge_of_unread_messages_is_an_error(purge, stream, consume):
 
 
 def test_the_removal_of_one_unread_message_is_an_error(linked, consume):
-    """Each event refers to its predecessor, and only that reference reveals the gap."""
+    """The client libraries notice that a single event was deleted from the middle of the stream.
+
+    Each event's `Mnc-Previous` header points to the event before it, and only that reveals the gap.
+    """
     erase = {"filter": "cs.users.*.5"}
     _expect_loss(linked, consume, lambda: linked.ask("STREAM.PURGE.cs", erase))
 
@@ -775,7 +831,10 @@ def test_a_stream_restored_from_a_backup_is_reported_as_lost_changes(unlinked, c
 
 
 def test_a_new_consumer_can_require_the_complete_history(linked, consume):
-    """Otherwise a new sink would silently lack the documents whose events have expired."""
+    """With the `complete` option, a client fails if the collection's first events may be gone.
+
+    Otherwise a new downstream store would silently lack the documents whose events have expired.
+    """
     linked.insert([1, 2])
     consume(linked.nats, complete=True).run().expect("id", [1, 2]).kill()
     linked.limit(max_age=10**9)
@@ -793,7 +852,11 @@ def test_a_new_consumer_can_require_the_complete_history(linked, consume):
 def test_an_idle_consumer_advances_its_position_past_the_events_of_other_collections(
     unlinked, consume
 ):
-    """Otherwise the expiry of those events would be reported as lost changes."""
+    """A client's position is the stream sequence number up to which it has read.
+
+    If the position stayed behind while other collections' events arrived and expired, the client
+    couldn't rule out that some were its own, and would report lost changes.
+    """
     unlinked.limit(max_age=10 * 10**9)
     consumers = consume(unlinked.nats).run().wait(lambda it: it.reports, "a position")
     unlinked.insert([1])
@@ -820,7 +883,11 @@ def test_removing_messages_that_were_already_read_is_not_reported_as_a_loss(link
 
 
 def test_erasing_the_last_read_message_is_not_reported_as_a_loss(unlinked, consume):
-    """An older message remains in the stream, which shows that the collection wasn't purged."""
+    """A client that resumes checks whether the last message it read is still in the stream.
+
+    A missing message could mean that the whole collection was purged, including unread events. Here
+    an older message remains, which rules that out, so the client continues.
+    """
     unlinked.insert([1, 2])
     paused = consume(unlinked.nats, user="admin", subject=">").read(4)
     positions = consume(unlinked.nats).read(2).kill()
@@ -836,7 +903,11 @@ def test_erasing_the_last_read_message_is_not_reported_as_a_loss(unlinked, consu
 
 
 def test_superseded_versions_in_a_compacted_stream_are_not_reported_as_lost(linked, consume):
-    """The document's latest event is delivered, although it refers to a removed predecessor."""
+    """A compacted stream (`max_msgs_per_subject`) deliberately discards a document's older events.
+
+    The client libraries deliver the latest event without an error, although its `Mnc-Previous`
+    header points to an event that is gone.
+    """
     linked.limit(max_msgs_per_subject=1)
     linked.insert([1])
     paused = consume(linked.nats).read(1)
@@ -866,7 +937,10 @@ def test_discarding_a_dead_letter_that_was_already_read_is_not_reported_as_a_los
 
 
 def test_a_changed_creation_time_alone_is_not_mistaken_for_a_recreated_stream(stream, consume):
-    """Before 2.14.6, nats-server changes that time after a stream update and a restart."""
+    """The client libraries use a stream's creation time to notice that it was recreated.
+
+    But before 2.14.6, nats-server also changes that time after a stream update and a restart.
+    """
     stream.insert([1])
     seq, created_s, *rest = consume(stream.nats).read(1).kill()[0].split("@")
     stream.insert([2])
@@ -875,7 +949,11 @@ def test_a_changed_creation_time_alone_is_not_mistaken_for_a_recreated_stream(st
 
 
 def test_superseded_markers_are_not_reported_as_lost(linked, consume):
-    """A consumer of the whole stream receives markers, and each replaces the one before it."""
+    """Each new marker deletes the previous one, which leaves gaps in the sequence numbers.
+
+    A client that reads the whole stream, markers included, must not treat these gaps as lost
+    events.
+    """
     linked.insert([1])
     consumers = consume(linked.nats, user="admin", subject=">")
     consumers.read(len(read_messages(linked.nats.url, "cs")))
@@ -887,7 +965,10 @@ def test_superseded_markers_are_not_reported_as_lost(linked, consume):
 
 
 def test_overwritten_values_in_a_key_value_bucket_are_not_reported_as_lost(unlinked, consume):
-    """Each new value of the oldest key moves the bucket's first sequence number."""
+    """Overwriting a KV bucket's oldest key removes its first message, just as expiry would.
+
+    A client that reads the bucket gets the newer value instead, so it has lost nothing.
+    """
     bucket = {"name": "KV_users", "subjects": ["$KV.users.>"], "max_msgs_per_subject": 1}
     unlinked.ask("STREAM.CREATE.KV_users", bucket)
     publish_message(unlinked.nats.url, "$KV.users.ann", b"{}")
@@ -901,7 +982,11 @@ def test_overwritten_values_in_a_key_value_bucket_are_not_reported_as_lost(unlin
 
 
 def test_each_missing_permission_is_an_error(start_own_nats, deploy, consume):
-    """The error names the subject. This also shows that the manual lists nothing unnecessary."""
+    """Each NATS permission that the manual lists for the client libraries is withheld in turn.
+
+    The clients must fail with an error that names the denied subject. This also shows that the
+    manual lists no unnecessary permission.
+    """
     needed = manual_permissions()
     missing = {f"lacks{number}": subject for number, subject in enumerate(needed["publish"])}
     users = {
@@ -920,7 +1005,10 @@ def test_each_missing_permission_is_an_error(start_own_nats, deploy, consume):
 
 
 def test_positions_and_permissions_from_client_version_1_0_keep_working(start_own_nats, consume):
-    """Those positions have fewer fields, and those permissions don't allow reading markers."""
+    """Upgrading a client library needs no change to its saved offset or its NATS user.
+
+    Offsets saved by version 1.0 have fewer fields, and NATS users set up for it can't read markers.
+    """
     publish = [
         "$JS.API.STREAM.INFO.cs",
         "$JS.API.CONSUMER.CREATE.cs.*.cs.users.>",
@@ -946,7 +1034,11 @@ def test_positions_and_permissions_from_client_version_1_0_keep_working(start_ow
 def test_large_payloads_are_read_with_the_permissions_of_version_1_0(
     start_own_nats, deploy, consume
 ):
-    """Version 1.0 used the NATS libraries' object stores, which need different permissions."""
+    """A NATS user set up for version 1.0 of the client libraries can still fetch oversized events.
+
+    That version read them through the NATS libraries' object store API, which needs different
+    permissions than the current clients' own requests.
+    """
     permissions = {"publish": {"deny": ["$JS.API.CONSUMER.MSG.NEXT.OBJ_cs_payloads.*"]}}
     stream = LinkedStream(start_own_nats, deploy, {"old": permissions})
     stream.insert([1], text=_LARGE)
@@ -956,7 +1048,11 @@ def test_large_payloads_are_read_with_the_permissions_of_version_1_0(
 def test_large_payloads_are_read_with_version_1_0_permissions_under_a_consumer_limit(
     start_own_nats, deploy, consume
 ):
-    """Those permissions allow neither pulling from the payload bucket nor deleting a consumer."""
+    """The client libraries fetch oversized events from the object store with temporary consumers.
+
+    A NATS user set up for client version 1.0 can neither pull from these consumers nor delete them.
+    All payloads must still arrive when the object store allows only three consumers.
+    """
     events = [it for it in manual_permissions()["publish"] if "OBJ_" not in it]
     listed = events + OLD_PAYLOAD_PERMISSIONS
     users = {"old": listed, "stalled": [it for it in listed if ".FC." not in it]}
@@ -1073,7 +1169,11 @@ def test_a_vendored_javascript_client_exports_exactly_the_public_api(tmp_path):
 
 
 def test_a_typescript_library_can_export_what_the_client_returns(client_packages, tmp_path):
-    """With `declaration`, the compiler must find each inferred type in the entry point."""
+    """A library that wraps the JavaScript client must compile with `declaration` enabled.
+
+    To write the library's `.d.ts` files, TypeScript has to name each inferred type, so the client's
+    entry point must export all types that its functions return.
+    """
     (tmp_path / "package.json").write_text("{}")
     (tmp_path / "library.mts").write_text("""
         import * as mnc from "mnc-client";

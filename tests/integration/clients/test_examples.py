@@ -54,7 +54,10 @@ def running(command, *arguments):
 
 @pytest.mark.parametrize("name", sorted(path.name for path in _IN_PYTHON.glob("*.py")))
 def test_an_example_starts_from_a_checkout(name, tmp_path):
-    """People run the examples in the environment of mnc, where the client isn't installed."""
+    """The example programs must find the client library in the repository.
+
+    People run them in mnc's own environment, where that library isn't installed.
+    """
     command = [sys.executable, "-EB", _IN_PYTHON / name]
     result = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
     assert f"usage: {name}" in result.stderr.lower()

@@ -109,7 +109,10 @@ def _running(example, *urls, log):
 
 
 def test_the_example_compiles_with_generated_types(example, monkeypatch):
-    """The committed types must match both `mnc config --events` and the client's own types."""
+    """The TypeScript example that fills a search index passes type checking.
+
+    Its committed `users.d.ts` must equal the event types that `mnc config --events` generates.
+    """
     committed = (example / "users.d.ts").read_text()
     required = {"MONGO_URI": "mongodb://127.0.0.1/shop", "MONGO_WATCH_COLLECTIONS": "users"}
     for name, value in (required | _SETTINGS).items():
@@ -217,9 +220,10 @@ def _gateway(meilisearch, failures):
 def test_the_example_handles_very_wide_documents_gateway_errors_and_several_nats_urls(
     example, meilisearch, start_own_nats, tmp_path
 ):
-    """If unhandled, each of these cases would crash the example on every start.
+    """The example program that copies a collection into Meilisearch must not crash in a loop.
 
-    Wide documents matter because a Meilisearch index allows only 65,535 field names.
+    The cases are documents with very many fields (an index allows only 65,535 field names), HTTP
+    gateway errors, and a list of NATS servers instead of one URL.
     """
     nats = start_own_nats(extra_config=nats_config())
     ask_jetstream(nats.url, "STREAM.CREATE.cs", {"name": "cs", "subjects": ["cs.>"]})

@@ -29,7 +29,11 @@ def project(client_packages, tmp_path_factory):
 
 
 def test_the_manuals_examples_and_code_for_an_older_client_compile_in_strict_typescript(project):
-    """As a control, the older code is also compiled against the types it was written for."""
+    """Application code written for an older JavaScript client must compile with the current types.
+
+    The manual's examples must compile too. As a control, the older code is also compiled against
+    the types it was written for.
+    """
     for page in ("workers", "clients"):
         manual = (_ROOT / "docs" / f"{page}.md").read_text()
         (project / f"{page}.mts").write_text(manual.split("```js\n")[1].partition("```")[0])
@@ -42,10 +46,15 @@ def test_the_manuals_examples_and_code_for_an_older_client_compile_in_strict_typ
 
 
 def test_changes_use_the_mongodb_drivers_bson_types_with_both_import_and_require(project):
+    """The JavaScript client's BSON values, such as ObjectIds, have the `mongodb` driver's classes.
+
+    The `bson` package has separate builds for ES modules and CommonJS, whose classes differ.
+    """
     for loader in ("import", "require"):
         run_tool("node", "changes.cjs", loader, cwd=project)
 
 
 def test_a_rejected_promise_or_a_timeout_in_a_handler_counts_as_a_failed_attempt(project, unlinked):
+    """A JavaScript worker, which calls a handler for each change, treats both like a throw."""
     unlinked.insert([1])
     run_tool("node", "handlers.mjs", unlinked.nats.url, cwd=project)

@@ -58,7 +58,11 @@ def _compact(value):
     ids=["usual", "nested field", "other order", "document like an event", "like an envelope"],
 )
 def test_the_document_is_found_whatever_its_fields_are_called(headers, payload, document, url):
-    """The client avoids parsing whole payloads, and must not be misled by their text."""
+    """The Python client extracts an event's document without parsing the whole JSON payload.
+
+    It must not be misled by a different field order, or by a user's document that has fields named
+    like an event's, such as `fullDocument`.
+    """
     publish_message(url, "cs.users.insert.1", _compact(payload), headers)
 
     async def first(jetstream):
@@ -71,7 +75,10 @@ def test_the_document_is_found_whatever_its_fields_are_called(headers, payload, 
 
 
 def test_the_changes_before_an_unreadable_one_are_delivered(url):
-    """A consumer can store those changes, and then choose to skip the unreadable message."""
+    """The Python client returns the changes before a message it can't decode, and only then fails.
+
+    The application can store those changes, and then choose to skip the unreadable message.
+    """
     publish_message(url, "cs.users.insert.1", b'{"_id":1}', _PLAIN)
     publish_message(url, "cs.users.insert.2", b"text", {**_PLAIN, "Mnc-Previous": "1"})
 
@@ -110,7 +117,11 @@ def test_a_purge_while_a_new_consumer_reads_its_backlog_is_reported_as_lost_chan
 
 
 def test_a_reader_limits_its_batches_to_its_share_of_a_memory_budget(url):
-    """Otherwise the sink's memory would grow by megabytes with each table that catches up."""
+    """The Postgres sink divides one memory budget among all tables that have a backlog.
+
+    It passes each table's share to the Python client as `batch_bytes`, and the client must fetch no
+    more. Otherwise memory would grow by megabytes with each table that catches up.
+    """
     budget = Budget()
     for number in range(100):
         budget.note_backlog(f"collection{number}")
@@ -132,7 +143,10 @@ def test_a_reader_limits_its_batches_to_its_share_of_a_memory_budget(url):
 
 
 def test_a_message_that_another_client_pulls_from_the_same_consumer_is_fetched_again(url):
-    """The permission to pull applies to all consumers of a stream."""
+    """Any NATS user that may pull from a stream can take a message from another user's consumer.
+
+    The Python client must notice the gap, and still deliver every message in order.
+    """
     publish_message(url, "cs.users.insert.1")
 
     async def consume(jetstream):
@@ -168,7 +182,11 @@ def bucket_url(start_own_nats):
 def test_a_missing_payload_can_still_be_caught_as_the_nats_py_error_of_version_1_0(
     verb, body, kind, user, bucket_url
 ):
-    """Programs catch nats-py's errors to skip a message whose payload has expired."""
+    """Client version 1.0 raised nats-py's error if a large payload was gone from the object store.
+
+    Existing programs catch that error to skip the message, so the current client's error must match
+    the same `except` clause.
+    """
     reference = store_payload(bucket_url, "82", b"abc", chunk_bytes=1)
     assert ask_jetstream(bucket_url, f"STREAM.{verb}.OBJ_cs_payloads", body)["success"]
     with pytest.raises(kind, match=r"^the object 82 is gone") as raised:
@@ -183,7 +201,12 @@ def _read_at_once(url, references):
 def test_payloads_can_be_read_concurrently_with_the_permissions_of_version_1_0(
     bucket_url, monkeypatch
 ):
-    """The connection records only its last permission error, which every read must recognize."""
+    """If NATS denies its request for a large payload, the Python client uses an older method.
+
+    That happens with NATS users set up for client version 1.0. nats-py remembers only a
+    connection's last permission error, yet each concurrent read must notice the denial, or it would
+    hang.
+    """
     monkeypatch.setattr("mnc_client.outage._TIMEOUTS_S", [3600])  # a missed denial would hang
     payloads = [b"%d" % number for number in range(12)]
     payloads.append(b"x" * 6_000_000)  # more than the server sends without flow control
@@ -195,7 +218,11 @@ def test_payloads_can_be_read_concurrently_with_the_permissions_of_version_1_0(
 def test_concurrent_payload_reads_succeed_when_the_bucket_allows_only_two_consumers(
     user, bucket_url
 ):
-    """Reads must not fail at the limit, even though the NATS user can't delete consumers."""
+    """The Python client uses a temporary consumer to read a large payload from the object store.
+
+    Eight concurrent reads must all succeed with `max_consumers=2`, even though the NATS user can't
+    delete consumers.
+    """
     change_stream(bucket_url, "OBJ_cs_payloads", max_consumers=2)
     payloads = [b"%d" % number for number in range(8)]
     references = [store_payload(bucket_url, it.decode(), it) for it in payloads]

@@ -30,6 +30,10 @@ def _express(folder):
 
 @pytest.mark.parametrize("install", [_fastapi, _express], ids=["FastAPI", "Express"])
 def test_the_service_becomes_ready_and_handles_a_change(install, unlinked, tmp_path):
+    """The FastAPI and Express example services consume changes, and may start before mnc.
+
+    Their `/readyz` returns 503 while the stream is missing, and 200 once they handle its changes.
+    """
     unlinked.ask("STREAM.DELETE.cs")
     output, wait = tmp_path / "output", partial(wait_until, timeout_s=TIMEOUT_S)
     command, settings = install(tmp_path)

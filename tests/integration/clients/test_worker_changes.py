@@ -33,6 +33,7 @@ _IN_UTC = json_util.DEFAULT_JSON_OPTIONS.with_options(tz_aware=True)
 def test_a_worker_handles_several_collections_including_new_ones_that_match_its_globs(
     settings, start_own_nats, deploy, serve
 ):
+    """A worker (a consumer built on the client library) accepts a list of names and globs."""
     users = {"worker": worker_permissions(has_several_collections=True)}
     tenant = f"tenant{ObjectId()}"
     watched = f"users,orders,idle,{tenant}_*.orders"
@@ -57,7 +58,11 @@ def test_a_worker_handles_several_collections_including_new_ones_that_match_its_
 
 
 def test_a_glob_matches_collection_names_that_contain_a_dot(unlinked, serve):
-    """The subjects of such collections include the database, even if it is the default one."""
+    """A worker (a consumer built on the client library) can select its collections by a glob.
+
+    If a collection's name contains a dot, its subjects also include the database, even the default
+    one. The glob must match despite that prefix.
+    """
     for number, name in enumerate(["logs.old", "users.old"]):
         event = {"operationType": "delete", "ns": {"db": "test", "coll": name}}
         subject = f"cs.test%2E{name.replace('.', '%2E')}.delete.{number}"
@@ -67,6 +72,7 @@ def test_a_glob_matches_collection_names_that_contain_a_dot(unlinked, serve):
 
 
 def test_a_misspelt_operation_is_rejected(unlinked, serve):
+    """A worker with the filter `operations=["isnert"]` exits instead of skipping every change."""
     serve(unlinked.nats, operations=["isnert"]).expect_exit(1, "isnert.* is not an operation")
 
 
@@ -74,6 +80,7 @@ def test_a_misspelt_operation_is_rejected(unlinked, serve):
 def test_a_change_exposes_its_database_collection_time_and_bson_values(
     payload, start_stream, serve
 ):
+    """The client libraries provide these fields on the change that a worker's handler receives."""
     stream, began_ms = start_stream(NATS_PAYLOAD=payload), time.time() * 1000
     day = datetime(2024, 3, 1, 12, 30, 0, 250_000, UTC)
     compound = {"tenant": ObjectId(), "key": [1, "a.b", None], "day": day}
@@ -94,6 +101,7 @@ def test_a_change_exposes_its_database_collection_time_and_bson_values(
 
 
 def test_a_change_keeps_its_change_id_when_a_rewind_republishes_it(start_stream, serve):
+    """Applications use `change_id` as an idempotency key, so `mnc rewind` must not alter it."""
     stream = start_stream()
     began = datetime.now(UTC).strftime("%FT%TZ")
     stream.insert([1, 2])
@@ -106,7 +114,10 @@ def test_a_change_keeps_its_change_id_when_a_rewind_republishes_it(start_stream,
 def test_a_handler_can_distinguish_a_real_delete_from_a_document_that_stopped_matching(
     unlinked, serve
 ):
-    """A document that no longer matches mnc's query arrives as a delete with `unmatched` set."""
+    """`mnc` publishes a delete when an update makes a document stop matching MONGO_QUERY.
+
+    The client libraries set `unmatched` on such a change, because the document still exists.
+    """
     event = json.dumps({"operationType": "delete", "documentKey": {"_id": 1}}).encode()
     for headers in ({"Mnc-Unmatched": "true"}, None):
         publish_message(unlinked.nats.url, "cs.users.delete.1", event, headers)
@@ -115,6 +126,7 @@ def test_a_handler_can_distinguish_a_real_delete_from_a_document_that_stopped_ma
 
 
 def test_a_worker_handles_the_messages_of_an_outbox(start_stream, serve):
+    """Messages from a transactional outbox reach the application's handler like other changes."""
     stream = start_stream(
         MONGO_WATCH_OPERATIONS="insert",
         NATS_SUBJECT="{stream}.{collection}.{field:to}",
@@ -132,7 +144,11 @@ def test_a_worker_handles_the_messages_of_an_outbox(start_stream, serve):
 
 
 def test_a_worker_can_wait_for_its_stream_to_be_created_and_reports_its_state(unlinked, serve):
-    """Even with `fromNow`, the worker gets changes published before it notices the new stream."""
+    """A worker (a consumer built on the client library) may start before mnc creates the stream.
+
+    Even with `fromNow`, which skips existing events, the worker must get the changes published
+    between the stream's creation and the moment that the worker notices it.
+    """
     unlinked.ask("STREAM.DELETE.cs")
     serve(unlinked.nats).expect_exit(1, r"(?si)has ended.*wait_?for_?stream")
     services = serve(unlinked.nats, waitForStream=True, fromNow=True)

@@ -58,7 +58,11 @@ def _finish(services, stream, total):
 def test_a_failing_change_blocks_only_its_own_document_until_the_workers_buffer_is_full(
     unlinked, serve, tmp_path
 ):
-    """The `window` option limits how many unhandled changes the worker holds."""
+    """While a worker retries a change that its handler fails on, it handles other documents.
+
+    Later changes of the failing document wait in memory. Once the number of unhandled changes
+    reaches the `window` option, the worker fetches no more.
+    """
     gated = [{"_id": it, "gate": str(tmp_path / "gate")} for it in range(4)]
     unlinked.publish({"_id": "bad", "failures": 999}, {"_id": "bad"}, *gated)
     services = serve(unlinked.nats, concurrency=4, window=6)
@@ -75,6 +79,11 @@ def test_a_failing_change_blocks_only_its_own_document_until_the_workers_buffer_
 
 @pytest.mark.parametrize("concurrency", [1, 4])
 def test_only_the_failing_change_of_a_failed_batch_is_skipped(concurrency, unlinked, serve):
+    """A worker passes its handler 16 changes at a time, and one change makes the whole call fail.
+
+    The worker splits the batch to isolate that change, skips it after two attempts, and handles all
+    the others.
+    """
     unlinked.publish(*({"_id": it, "failures": 99 * (it == 13)} for it in range(40)))
     options = {"batchSize": 16, "concurrency": concurrency, "maxAttempts": 2, "skips": True}
     services = serve(unlinked.nats, **options, **_PATIENT).reach("skipped")
@@ -89,6 +98,7 @@ def test_only_the_failing_change_of_a_failed_batch_is_skipped(concurrency, unlin
 def test_changes_stay_in_order_when_a_worker_replica_is_stopped_killed_or_frozen(
     options, start_stream, serve, tmp_path
 ):
+    """When one process of a consuming service fails, another continues each document in order."""
     stream = start_stream()
     stream.insert(["first"])
     services, total = serve(stream.nats, replicas=2, **options).pull(stream, 2), 1
@@ -126,7 +136,11 @@ def test_changes_stay_in_order_when_a_worker_replica_is_stopped_killed_or_frozen
 def test_changes_stay_in_order_when_the_jetstream_consumer_changes_its_leader(
     options, start_own_nats, deploy, serve, tmp_path
 ):
-    """The new leader doesn't know which replica was pinned, and that one still holds changes."""
+    """JetStream delivers to only one of a worker's processes at a time, the "pinned" one.
+
+    After a leader election in NATS, the new leader doesn't know which process was pinned. The other
+    process must not handle later changes while the first still holds earlier ones.
+    """
     cluster = NatsCluster(start_own_nats)
     settings = {"NATS_STREAM_NAME": "cs", "NATS_STREAM_REPLICAS": "3"}
     deployment = deploy(nats_server=cluster, collections=["users"], make_stream=False, **settings)
@@ -156,6 +170,7 @@ def test_changes_stay_in_order_when_the_jetstream_consumer_changes_its_leader(
 def test_a_drop_is_handled_after_all_earlier_changes_and_before_all_later_ones(
     options, settings, start_stream, serve, tmp_path
 ):
+    """A worker handles documents concurrently, but the drop of their collection is a barrier."""
     stream = start_stream(MONGO_WATCH_OPERATIONS="insert,drop", **settings)
     stream.insert([1], gate=str(tmp_path / "gate"))
     services = serve(stream.nats, **options, **_PATIENT).reach("began")
@@ -170,7 +185,11 @@ def test_a_drop_is_handled_after_all_earlier_changes_and_before_all_later_ones(
 
 
 def test_a_new_replica_gets_its_share_of_the_partitions(start_stream, serve):
-    """Otherwise every partition would stay pinned to the first replica."""
+    """The processes (replicas) of a worker divide a collection's partitions among themselves.
+
+    JetStream keeps delivering a partition to the same process, so the first process has to give
+    some up, or a new one would stay idle.
+    """
     stream = start_stream(NATS_SUBJECT=_PARTITIONED)
     stream.insert(range(20))
     services, turns = serve(stream.nats, **_PARALLEL).expect(range(20)), iter(range(10**6))
@@ -187,7 +206,11 @@ def test_a_new_replica_gets_its_share_of_the_partitions(start_stream, serve):
 def test_a_replica_whose_handler_always_fails_leaves_the_changes_to_healthy_replicas(
     options, unlinked, serve, tmp_path
 ):
-    """No change is skipped, although the worker is set to skip after a single failed attempt."""
+    """One process (replica) of a worker fails on every change, as it would with a wrong password.
+
+    The worker is set to skip a change after one failed attempt. Yet nothing may be skipped, because
+    the other process can handle every change.
+    """
     unlinked.publish({"_id": 0, "gate": str(tmp_path / "gate")})
     services = serve(unlinked.nats, broken=True, maxAttempts=1, skips=True, **options, **_PATIENT)
     services.reach("began").add_replicas(broken=False)
@@ -200,7 +223,11 @@ def test_a_replica_whose_handler_always_fails_leaves_the_changes_to_healthy_repl
 
 @pytest.mark.parametrize("options", _ALL)
 def test_only_the_change_that_crashes_the_worker_process_is_skipped(options, unlinked, serve):
-    """Each crash also redelivers the other buffered changes, which must not be blamed for it."""
+    """A worker can be set to skip a change that keeps failing, even by crashing the process.
+
+    After each crash, JetStream also redelivers the other changes that the process had fetched.
+    Those redeliveries must not cause the harmless changes to be skipped too.
+    """
     unlinked.publish(*({"_id": it, "kills": it == 5} for it in range(12)))
     services = serve(unlinked.nats, maxAttempts=3, skips=True, ackWaitMs=2000, **options)
 
@@ -218,6 +245,7 @@ def test_only_the_change_that_crashes_the_worker_process_is_skipped(options, unl
 
 
 def test_a_hanging_handler_is_reported_and_times_out(unlinked, serve, tmp_path):
+    """A worker logs a call of the application's handler that hangs, and fails it at the timeout."""
     unlinked.publish({"_id": 1, "gate": str(tmp_path / "never")}, {"_id": 2})
     services = serve(unlinked.nats, ackWaitMs=2000, timeoutMs=6000, maxAttempts=1, skips=True)
     services.reach_log(r"has been running for .*\(insert in users, document 1\)")
@@ -233,7 +261,11 @@ def test_a_hanging_handler_is_reported_and_times_out(unlinked, serve, tmp_path):
 def test_a_rolling_deploy_can_turn_concurrency_on_and_off_and_keep_changes_in_order(
     options, version, start_stream, serve, tmp_path
 ):
-    """The deploy starts and ends with replicas of an earlier release that has no concurrency."""
+    """A worker's processes are replaced by ones that handle several documents at once, and back.
+
+    The deploy starts and ends with an earlier version of the client library, which handles only one
+    change at a time.
+    """
     release = released_checkout(_WITHOUT_WINDOWS)
     path, program = release / "clients/python", release / "tests/conformance/worker.py"
     old = ["env", f"PYTHONPATH={path}", sys.executable, program]
@@ -266,7 +298,10 @@ def test_a_rolling_deploy_can_turn_concurrency_on_and_off_and_keep_changes_in_or
 
 
 def test_a_concurrent_worker_rejects_a_nats_server_older_than_2_11(start_own_nats, serve):
-    """Concurrency relies on pinned consumers, which older servers don't support."""
+    """To handle changes concurrently yet in order, a worker needs them all sent to one process.
+
+    That JetStream feature, pinned consumers, was added in nats-server 2.11.
+    """
     nats = start_own_nats(version=OLD_SERVERS[0])
     ask_jetstream(nats.url, "STREAM.CREATE.cs", {"name": "cs", "subjects": ["cs.>"]})
     serve(nats, **_PARALLEL).expect_exit(1, r"nats-server 2\.11 or newer")

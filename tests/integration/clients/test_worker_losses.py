@@ -25,7 +25,11 @@ def _purge(stream):
 def test_a_worker_reports_unhandled_changes_that_were_purged_while_it_was_stopped(
     settings, start_stream, serve
 ):
-    """A purge also moves the consumer, which then looks as if it had caught up."""
+    """A purge advances the worker's durable JetStream consumer past the removed messages.
+
+    The consumer then looks caught up, but the restarted worker must still report the loss. A purge
+    of changes that were already handled is not reported.
+    """
     stream = start_stream(**settings)
     stream.insert(["before the worker"])
     _purge(stream)
@@ -46,7 +50,10 @@ def test_a_worker_reports_unhandled_changes_that_were_purged_while_it_was_stoppe
 def test_a_worker_reports_the_purge_of_changes_that_it_left_unfinished_at_shutdown(
     start_stream, serve
 ):
-    """JetStream counts those changes as delivered, although they were never handled."""
+    """A worker stops with fetched but unhandled changes, and the stream is then purged.
+
+    JetStream counts those changes as delivered, but the restarted worker must report them as lost.
+    """
     stream = start_stream()
     stream.insert([1], failures=99)
     stream.insert([2])
@@ -61,7 +68,11 @@ def test_a_worker_reports_the_purge_of_changes_that_it_left_unfinished_at_shutdo
 def test_a_worker_reports_a_loss_when_it_drops_a_buffered_change_that_was_purged(
     start_stream, serve
 ):
-    """The worker drops such a change at shutdown, or earlier if the handler fails on it."""
+    """A worker holds a change in memory for a retry when the stream is purged.
+
+    The worker discards its copy at shutdown, or when the handler fails again. JetStream can no
+    longer redeliver the change, so the worker must log it as missed.
+    """
     stream = start_stream()
     stream.insert([1], failures=99)
     stream.insert([2])
@@ -74,7 +85,11 @@ def test_a_worker_reports_a_loss_when_it_drops_a_buffered_change_that_was_purged
 
 
 def test_a_running_worker_reports_a_single_removed_event(start_stream, serve, tmp_path):
-    """The callback for lost changes can stop the worker before it handles the next event."""
+    """One unread event is deleted from the stream, and the consuming worker notices the gap.
+
+    The application's callback for lost changes can stop the worker before it handles the next
+    event.
+    """
     stream = start_stream()
     stream.insert([1], gate=str(tmp_path / "gate"))
     services = serve(stream.nats, stopsIfLost=True).reach("began")
@@ -85,6 +100,10 @@ def test_a_running_worker_reports_a_single_removed_event(start_stream, serve, tm
 
 
 def test_replicas_stuck_on_failing_changes_report_the_purge_of_their_backlog(start_stream, serve):
+    """Two processes of a worker keep retrying changes that fail, and then the stream is purged.
+
+    The worker must log that it missed changes, and continue with those published after the purge.
+    """
     stream = start_stream(**_PARTITIONS)
     stream.insert(range(200), failures=99)
     services = serve(stream.nats, replicas=2, retryDelayMs=500).reach("began", attempt=2)
@@ -94,7 +113,11 @@ def test_replicas_stuck_on_failing_changes_report_the_purge_of_their_backlog(sta
 
 
 def test_a_worker_reports_that_the_stream_lost_acknowledged_messages(start_stream, serve, tmp_path):
-    """After a power failure, older NATS servers leave the consumer ahead of the stream's end."""
+    """In a power failure, NATS can lose the newest messages although it had confirmed storing them.
+
+    Older servers then leave the worker's JetStream consumer at a sequence number beyond the end of
+    the stream, which the worker must report as lost changes.
+    """
     stream = start_stream(OLD_SERVERS[2])
     stream.insert([0])
     (folder,) = stream.nats.data_dir.glob("**/streams/cs/msgs")
@@ -113,7 +136,11 @@ def test_a_worker_reports_that_the_stream_lost_acknowledged_messages(start_strea
 def test_a_partitioned_worker_exits_if_only_its_first_jetstream_consumer_was_deleted(
     start_stream, serve
 ):
-    """Otherwise the worker would start over for only a part of the changes."""
+    """A worker keeps its progress in one JetStream consumer for each partition of a collection.
+
+    If it simply recreated the deleted consumer, that partition would start over while the others
+    resumed where they had stopped.
+    """
     stream = start_stream(**_PARTITIONS)
     stream.insert(range(8))
     for each in serve(stream.nats).expect(range(8)).stop():

@@ -66,9 +66,10 @@ def _assert_in_order(service):
     ids=["partitions", "no partitions"],
 )
 def test_three_replicas_handle_every_change_in_order(settings, start_stream, serve, tmp_path):
-    """The order survives failing handlers, SIGTERM, SIGKILL and a NATS restart during a backlog.
+    """Three processes (replicas) of one consuming service share the changes of a collection.
 
-    Only changes in flight at the kill or the restart are redelivered: at most one per partition.
+    The order survives failing handlers, SIGTERM, SIGKILL and a NATS restart during a backlog. Only
+    changes in flight at the kill or the restart are redelivered: at most one per partition.
     """
     stream = start_stream(**settings)
     stream.insert(["first"])
@@ -121,7 +122,10 @@ def _signal(number, processes):
 
 @pytest.mark.parametrize("fault", [pytest.param(it, marks=SOAK) for it in ("stop", "kill")])
 def test_workers_survive_a_rolling_restart_of_a_nats_cluster(fault, start_own_nats, deploy, serve):
-    """Each partition has its own JetStream consumer, and they fail over at different times."""
+    """A worker reads each partition of a collection through a separate JetStream consumer.
+
+    These consumers fail over at different times as the NATS nodes restart.
+    """
     cluster = NatsCluster(start_own_nats)
     settings = {"NATS_STREAM_NAME": "cs", "NATS_STREAM_REPLICAS": "3", "NATS_SUBJECT": _PARTITIONED}
     deployment = deploy(nats_server=cluster, collections=["users"], make_stream=False, **settings)
@@ -142,7 +146,11 @@ def test_workers_survive_a_rolling_restart_of_a_nats_cluster(fault, start_own_na
 def test_a_slow_handler_causes_no_redelivery_and_a_later_collection_drop_waits_for_it(
     start_stream, serve, tmp_path
 ):
-    """A drop handled out of order would clear the wrong documents, so all partitions wait."""
+    """A worker's handler takes longer than JetStream's ack wait, yet gets the change only once.
+
+    The collection is dropped meanwhile. The drop must wait for the slow handler, and later inserts
+    in all partitions must wait for the drop, or the application would clear the wrong documents.
+    """
     stream = start_stream(NATS_SUBJECT=_PARTITIONED, MONGO_WATCH_OPERATIONS="insert,drop")
     services = serve(stream.nats, replicas=2)
     stream.insert([1], gate=str(tmp_path / "gate"))
@@ -162,7 +170,11 @@ def test_a_slow_handler_causes_no_redelivery_and_a_later_collection_drop_waits_f
 def test_a_replica_warns_if_its_change_was_redelivered_while_it_was_frozen(
     unlinked, serve, tmp_path
 ):
-    """Another replica has taken the change over in the meantime, so it may be handled twice."""
+    """One process (replica) of a worker freezes while it is handling a change.
+
+    JetStream redelivers the change to another process. When the first wakes up, it warns that the
+    change may have been handled twice.
+    """
     unlinked.publish({"_id": 1, "gate": str(tmp_path / "gate")})
     frozen = serve(unlinked.nats, ackWaitMs=1000).reach("began")
     processes = [process for each in frozen for process in each.replicas.values()]
@@ -202,7 +214,11 @@ def test_a_cancelled_python_worker_finishes_its_handler(unlinked):
 
 
 def test_a_worker_exits_or_skips_the_change_after_max_attempts_as_configured(unlinked, serve):
-    """The worker skips only if it has a give-up callback. The attempt count survives restarts."""
+    """When the handler has failed `max_attempts` times on a change, the worker exits by default.
+
+    If the application has set an `on_give_up` callback, the worker calls it and skips the change
+    instead. The attempt count survives restarts.
+    """
     unlinked.publish({"_id": 1, "failures": 99})
     unlinked.insert([2])
     for each in serve(unlinked.nats, maxAttempts=3).expect_exit(1, "the mail server is down"):
@@ -213,7 +229,11 @@ def test_a_worker_exits_or_skips_the_change_after_max_attempts_as_configured(unl
 
 
 def test_a_change_is_redelivered_if_the_give_up_callback_fails(unlinked, serve):
-    """A change that is neither handled nor stored as a dead letter would be lost."""
+    """After the last failed attempt, a worker passes the change to the application's `on_give_up`.
+
+    That callback typically stores a dead letter. If it fails too, skipping the change would lose
+    it.
+    """
     unlinked.publish({"_id": 1, "failures": 1, "unskippable": True})
     unlinked.insert([2])
     serve(unlinked.nats, maxAttempts=1, skips=True).expect_exit(1, "dead letter was not stored")
@@ -221,7 +241,11 @@ def test_a_change_is_redelivered_if_the_give_up_callback_fails(unlinked, serve):
 
 
 def test_a_python_worker_awaits_what_a_plain_callable_returns(unlinked):
-    """Otherwise `lambda change: send(mailer, change)` would acknowledge without sending."""
+    """A handler that isn't an `async def` may still return a coroutine, which must be awaited.
+
+    Otherwise, with `lambda change: send(mailer, change)`, the worker would acknowledge the change
+    although `send` never ran.
+    """
     unlinked.insert([1])
     calls = []
 
@@ -259,7 +283,11 @@ def test_a_worker_that_starts_from_now_skips_old_events_only_on_its_first_start(
 def test_changing_the_partition_count_never_makes_a_worker_silently_miss_changes(
     start_stream, serve
 ):
-    """An existing worker exits with an error, and a new one reads both layouts serially."""
+    """NATS_SUBJECT is changed to spread a collection's events over another number of partitions.
+
+    An existing worker, whose subject filters no longer fit, exits with an error. A new worker reads
+    the events from before and after the change, one at a time instead of in parallel.
+    """
     stream = start_stream(NATS_SUBJECT=_PARTITIONED)
     stream.insert(range(10))
     serve(stream.nats).expect(range(10)).stop()
@@ -278,7 +306,10 @@ def test_changing_the_partition_count_never_makes_a_worker_silently_miss_changes
 @pytest.mark.soak
 @pytest.mark.timeout(600)
 def test_mnc_reports_changes_that_expire_while_a_worker_is_stopped(start_stream, serve):
-    """The worker itself can report the loss only when it starts again."""
+    """`mnc` monitors the stream's consumers, and notices when events expire unread.
+
+    The worker, the service that consumes them, could report the loss only when it starts again.
+    """
     stream = start_stream(NATS_SUBJECT=_PARTITIONED, NATS_STREAM_MAX_AGE="60s")
     stream.insert([4])
     serve(stream.nats).expect([4]).stop()
@@ -292,7 +323,10 @@ def test_mnc_reports_changes_that_expire_while_a_worker_is_stopped(start_stream,
 
 
 def test_a_worker_exits_if_a_failing_change_would_expire_before_its_next_retry(unlinked, serve):
-    """JetStream would skip the expired change as if it had been acknowledged."""
+    """A worker retries a change that its handler fails on, but the stream's retention is limited.
+
+    Once the change expired, JetStream would move on as if the change had been handled.
+    """
     unlinked.limit(max_age=3600 * 10**9)
     unlinked.publish({"_id": 1, "failures": 2})
     serve(unlinked.nats, suffix="_soon").expect([1]).stop()
@@ -300,7 +334,11 @@ def test_a_worker_exits_if_a_failing_change_would_expire_before_its_next_retry(u
 
 
 def test_a_misconfigured_worker_exits_or_logs_a_warning(unlinked, serve):
-    """In each case, the worker would otherwise look healthy and handle nothing."""
+    """A worker (a consumer built on the client library) must not look healthy but handle nothing.
+
+    The cases include a misspelt collection, a missing NATS permission, an invalid worker name, and
+    a start beyond the end of the stream.
+    """
     unlinked.insert([1])
     running = serve(unlinked.nats).expect([1])
     serve(unlinked.nats, user="admin", collection="idle").expect_exit(1, "another collection")
@@ -315,7 +353,11 @@ def test_a_misconfigured_worker_exits_or_logs_a_warning(unlinked, serve):
 
 
 def test_workers_drain_a_stream_with_work_queue_retention(start_own_nats, serve):
-    """Such a stream allows one consumer per subject, so the three clients share a worker name."""
+    """A work queue stream deletes each event once a worker has handled and acknowledged it.
+
+    Such a stream allows only one consumer per subject, so the Python, JavaScript and Go workers
+    share one JetStream consumer by using the same name.
+    """
     stream = UnlinkedStream(start_own_nats, {"retention": "workqueue"})
     services = serve(stream.nats, user="admin", name="mailer")
     services.pull(stream, replicas=len(services))
@@ -391,6 +433,8 @@ def test_the_example_workers_in_the_manual_and_the_readmes_handle_a_change(
 
 
 def test_stop_iteration_raised_by_a_synchronous_handler_counts_as_a_failure(unlinked):
+    """An asyncio future can't carry StopIteration, so the Python worker could hang on it."""
+
     async def main():
         async with asyncio.timeout(TIMEOUT_S), await nats.connect(unlinked.nats.url) as client:
             await work(
