@@ -128,7 +128,11 @@ def test_a_partially_written_save_is_recovered_completely_or_not_at_all(running,
 
 
 def test_opening_the_storage_flushes_the_write_ahead_log_into_the_database(folder):
-    """The previous process may have been killed before its last save was synced to disk."""
+    """Raft's SQLite storage makes everything that it finds at startup durable before using it.
+
+    The previous process may have been killed after writing a save but before syncing it to disk. A
+    power failure could otherwise still undo that save.
+    """
     storage = Storage.open(folder)
     assert _size(folder / "raft.db-wal") == 0
     storage.close()
@@ -193,7 +197,11 @@ def _run(statement):
     ],
 )
 def test_stale_mismatched_or_corrupt_storage_files_are_rejected(closed, damage, name, said):
-    """For example, a restored backup lacks recent votes, and a lost page write can drop rows."""
+    """Raft's storage refuses to load files that may not hold the node's latest state.
+
+    Examples are a restored backup that lacks recent votes, a file from another node, and a database
+    with missing rows. With such files, the node could vote twice in one term.
+    """
     damage(closed, name)
     _assert_damaged(closed, said)
 

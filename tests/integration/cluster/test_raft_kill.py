@@ -50,7 +50,11 @@ def _kill(process):
 
 @pytest.mark.parametrize(("seed", "rounds"), [(1, 2), pytest.param(2, 200, marks=SOAK)])
 def test_acknowledged_saves_survive_sigkill(start_saving, tmp_path, seed, rounds):
-    """The next process gets the lock, and loads the last acknowledged save or the one after it."""
+    """A process is killed while it saves Raft state in a loop, and the storage is then reopened.
+
+    The storage must hold the last save that the process reported as finished, or the next save,
+    which was in progress.
+    """
     rng = random.Random(seed)
     node = None
     for number in range(1, rounds + 1):

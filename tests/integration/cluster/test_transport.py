@@ -100,7 +100,10 @@ async def test_no_peer_is_reported_as_unreachable_right_after_a_reconnect(start_
 
 
 async def test_a_replacement_nats_client_restores_each_subscription_once(join):
-    """The server closes the first client after a protocol error, yet messages arrive again."""
+    """Cluster messages arrive again, without duplicates, after mnc replaces its NATS client.
+
+    The test provokes a protocol error, which closes the first client permanently.
+    """
     a = await join(_A)
     b = await join(_B)
     await trio.sleep(_PAST_SETTLING_S)

@@ -92,7 +92,11 @@ def test_tail_does_not_scan_the_events_of_other_collections(aged, options, expec
 
 
 def test_tail_starts_in_the_middle_of_a_large_stream_without_scanning_it(aged):
-    """For a filtered consumer, nats-server would first read half the stream to count matches."""
+    """`mnc tail --from SEQUENCE` must make nats-server read only a few blocks from disk.
+
+    If the command created a consumer with a subject filter, the server would first read the rest of
+    the stream to count the matching messages.
+    """
     middle = aged.state["last_seq"] - 25_000
     events, read_bytes = _run(aged, "tail", "--from", str(middle), "--count", "2")
     assert [it["seq"] for it in events] == [middle, middle + 1]
@@ -120,7 +124,11 @@ def test_check_reads_only_a_few_storage_blocks_of_a_large_stream(aged):
 
 
 def test_dead_letters_are_listed_and_discarded_without_scanning_the_stream(own_aged):
-    """A filter or a purge would stop all publishing while the server reads the stream."""
+    """`mnc dead-letters` must make nats-server read only a few blocks of a large stream.
+
+    A consumer with a subject filter, or a purge by subject, would make the server scan the stream,
+    which blocks all publishing meanwhile.
+    """
     aged = own_aged
     listed, read_bytes = _run(aged, "dead-letters")
     assert [it["collection"] for it in listed] == [BUSY, BUSY]
@@ -143,7 +151,11 @@ def test_dead_letters_are_listed_and_discarded_without_scanning_the_stream(own_a
 def test_the_oldest_remaining_event_is_found_without_a_scan_after_older_ones_are_removed(
     own_aged, tmp_path
 ):
-    """The server's subject index still points to a removed update of the same document."""
+    """`mnc tail` and `mnc verify` cause few disk reads after a large stream's start was purged.
+
+    The purge removes the first of three updates of a document. nats-server's index still gives the
+    removed update as the first message on that subject, and searching from there would be slow.
+    """
     aged, options = own_aged, ("--from", "start", "--until-now", "--collection", SPARSE)
     events, _ = _run(aged, "tail", *options)
     change_stream(aged.nats_server.url, aged.deployment.stream, discard="old")

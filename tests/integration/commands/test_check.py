@@ -131,7 +131,11 @@ def test_a_failing_mongodb_command_does_not_prevent_the_other_checks(settings, m
 
 
 def test_hitting_the_atlas_limit_on_change_streams_is_only_a_warning(settings, mongo_client):
-    """A running mnc instance counts towards the limit, and may have all the streams it needs."""
+    """Small Atlas tiers limit the open change streams, and may reject the one of `mnc check`.
+
+    The rejection doesn't prove a problem: a running connector may have used up the limit and still
+    have all the change streams that it needs.
+    """
     settings |= {"MONGO_WATCH_COLLECTIONS": "users,crm.users,log.*"}
     with failing(mongo_client, "aggregate", code=_ATLAS_ERROR, app="mnc check"):
         checked = run_check(settings, "--json")
@@ -192,7 +196,11 @@ def test_mongodb_and_nats_are_checked_concurrently(settings, mongod, nats_server
 def test_check_distinguishes_an_uninitiated_replica_set_from_a_member_whose_address_changed(
     settings, tmp_path
 ):
-    """Only the former needs `rs.initiate()`, which MongoDB would reject for the latter."""
+    """A mongod is unusable in both cases, but `mnc check` must suggest different fixes.
+
+    A new replica set needs `rs.initiate()`. A member that restarted on another port no longer finds
+    itself in the replica set's configuration, and would reject that command.
+    """
 
     def find(options):
         uri = f"mongodb://127.0.0.1:{server.port}/{DATABASE}{options}"
@@ -216,7 +224,7 @@ def test_check_distinguishes_an_uninitiated_replica_set_from_a_member_whose_addr
 
 
 def test_check_recognizes_documentdb_and_reports_that_it_has_no_change_streams(settings, mongod):
-    """DocumentDB presents itself as a mongos, so users would look for the cause elsewhere."""
+    """DocumentDB presents itself as a mongos, so a generic error wouldn't reveal the cause."""
     hello = {
         "isWritablePrimary": True,
         "msg": "isdbgrid",
@@ -243,7 +251,11 @@ def test_reduced_metrics_are_suggested_for_many_collections(settings):
 def test_the_subject_count_estimate_covers_only_collections_with_ids_in_their_subjects(
     settings, tmp_path
 ):
-    """A collection's own `nats_subject` may omit the document id, and a view has no events."""
+    """`mnc check` estimates the number of distinct subjects, because each costs memory in NATS.
+
+    The estimate is one subject per document. It leaves out a collection whose subject template has
+    no `{id}`, and a view, which has no events.
+    """
     with MongoClient(settings["MONGO_URI"]) as client:
         database = client.get_default_database()
         for name, count in {"users": 3, "orders_1": 20, "clicks": 100}.items():

@@ -53,7 +53,11 @@ def test_check_reports_why_nats_denies_access(settings, start_own_nats):
 def test_check_reports_a_subject_transform_and_fails_if_it_applies_to_markers(
     settings, nats_server
 ):
-    """Events may be moved to other subjects, but mnc wouldn't find its position markers there."""
+    """A stream's `subject_transform` rewrites the subjects under which messages are stored.
+
+    `mnc check` accepts a transform of events. It fails if markers are rewritten too, because mnc
+    couldn't find its positions after a restart.
+    """
     stream = settings["NATS_STREAM_NAME"]
     transform = {"src": f"{stream}.>", "dest": "moved.>"}
     create_stream(nats_server.url, stream, subjects=[f"{stream}.>"], subject_transform=transform)
@@ -81,7 +85,11 @@ def test_check_fails_if_the_stream_rejects_a_second_message_on_a_subject(setting
 
 
 def test_check_warns_about_a_mirror_that_also_replicates_position_markers(settings, nats_server):
-    """A stream that sources only the events, through a subject filter, causes no warning."""
+    """An unfiltered JetStream mirror of mnc's stream copies the markers along with the events.
+
+    `mnc check` suggests a subject filter that selects only the events. A stream that already copies
+    through such a filter causes no warning.
+    """
     stream = settings["NATS_STREAM_NAME"]
     create_stream(nats_server.url, stream, subjects=[f"{stream}.>"])
     source = {"name": stream, "filter_subject": f"{stream}.>"}
@@ -161,9 +169,11 @@ def test_check_fails_if_the_account_requires_a_stream_size_limit_and_none_is_set
 
 
 def test_check_reports_stream_setting_changes_that_nats_would_reject(settings, start_own_nats):
-    """The size, the replica count or the retention can't be applied to the existing stream.
+    """`mnc check` predicts whether `mnc serve` could apply new settings to the existing stream.
 
-    The stream and its payload bucket each reserve 4 of the account's 10 MiB.
+    The rejected cases are a size limit above the account's 10 MiB, no size limit although the
+    account requires one, three replicas on one server, and a maximum age that the NATS user may not
+    set. Exactly 10 MiB passes, although the stream and its object store already reserve 4 MiB each.
     """
     server = start_own_nats(
         extra_config="""accounts: {A: {jetstream: {max_file: 10MB, max_bytes_required: true}
@@ -192,7 +202,11 @@ def test_check_reports_stream_setting_changes_that_nats_would_reject(settings, s
 def test_check_announces_a_retention_change_for_the_payload_bucket_only_if_it_is_in_use(
     settings, start_own_nats, oversize, is_changed
 ):
-    """The check must not announce a change that `mnc serve` never makes."""
+    """`mnc check` lists the streams to which `mnc serve` would apply a new NATS_STREAM_MAX_AGE.
+
+    The payload bucket is the object store for oversized events. With `NATS_OVERSIZE=stop`, mnc
+    neither uses nor changes that bucket, so the check must not list it.
+    """
     url, stream = start_own_nats().url, settings["NATS_STREAM_NAME"]
     bucket = f"OBJ_{stream}_payloads"
     create_stream(url, stream, subjects=[f"{stream}.>"], description=", kept by mnc")
@@ -204,7 +218,11 @@ def test_check_announces_a_retention_change_for_the_payload_bucket_only_if_it_is
 
 
 def test_check_passes_on_both_a_leaf_node_and_its_hub(settings, start_own_nats):
-    """Both servers may reply to a request, and only the connected server's reply is relevant."""
+    """A NATS leaf node and its hub each have a stream of the same name.
+
+    Both servers may reply to a request from `mnc check`, in either order. The check must use the
+    reply of the server that it is connected to.
+    """
     hub = start_own_nats(extra_config='leafnodes { listen: "127.0.0.1:-1" }')
     (port,) = re.findall(r"leafnode connections on 127.0.0.1:(\d+)", hub.log_text())
     leaf = start_own_nats(
@@ -241,7 +259,10 @@ def test_check_suggests_nats_inbox_prefix_if_the_default_inbox_is_denied(setting
 
 
 def test_a_missing_permission_for_the_payload_bucket_is_only_a_warning(settings, start_own_nats):
-    """The permission is needed only for oversized events that go to the object store."""
+    """The payload bucket is the object store for oversized events, so other events don't need it.
+
+    With `NATS_OVERSIZE=deadletter`, the bucket is unused, and `mnc check` doesn't even warn.
+    """
     server = start_own_nats(
         extra_config=f"""authorization {{ users: [ {{ user: mnc, password: {SECRET},
             permissions: {{ publish: {{ deny: "$O.>" }} }} }} ] }}"""

@@ -57,6 +57,11 @@ def check(settings, server):
 
 
 def test_permissions_that_sufficed_for_the_last_mnc_release_cause_no_warning(check):
+    """An upgrade of mnc must not make `mnc check` warn about an unchanged NATS user.
+
+    The user lacks a newer, optional permission: subscribing to JetStream's advisories about new
+    consumers. The check mentions that permission, but at the level "ok".
+    """
     code, said = check(without=[_ADVISORY], **_FEATURES)
     assert (code, [*said]) == (0, ["ok"])
     assert f"may not subscribe to {_ADVISORY}" in said["ok"]
@@ -95,9 +100,10 @@ def test_publish_permissions_are_checked_even_if_a_glob_matches_no_collection_ye
 
 @pytest.mark.soak
 def test_check_names_each_documented_publish_permission_when_only_that_one_is_missing(check):
-    """The permissions for a previous stream and a leaf node are skipped: this setup has neither.
+    """The test removes each NATS publish permission in the manual in turn, and runs `mnc check`.
 
-    Every other permission is removed in turn.
+    It skips the permissions that are needed only after a move to a new stream or behind a leaf
+    node, because this setup involves neither.
     """
     for subject in sorted(_documented("publish")):
         if subject.endswith((".old", "NEXT.OBJ_cs_payloads.*")):

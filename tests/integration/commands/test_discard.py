@@ -51,6 +51,11 @@ def _left(url):
 def test_discarding_dead_letters_keeps_the_pending_events_of_a_consumer_with_two_filters(
     start_own_nats, version, filters, options
 ):
+    """`mnc dead-letters discard` must not make a consumer skip events that it hasn't handled.
+
+    The consumer has one subject filter for events and one for dead letters. On older NATS servers,
+    purging the dead letters' subject could move such a consumer past its pending events.
+    """
     url = _fill(start_own_nats(version=version), filters)
     assert _discard(url, "--all", *options).stdout == "removed 2 dead letters\n"
     assert _left(url) == (2, 2)
@@ -68,7 +73,11 @@ def test_discarding_dead_letters_keeps_the_pending_events_of_a_consumer_with_two
 def test_dead_letters_are_purged_from_a_deny_delete_stream_only_if_that_is_safe_for_consumers(
     start_own_nats, version, filters, delivered, is_safe
 ):
-    """Such a stream only allows a purge, which can move a consumer past unhandled events."""
+    """With `deny_delete`, a stream forbids deleting single messages, but still allows a purge.
+
+    Depending on the NATS version and a consumer's filters, a purge can move that consumer past
+    unhandled events. `mnc dead-letters discard` then removes nothing and names the consumer.
+    """
     url = _fill(start_own_nats(version=version), filters, delivered=delivered)
     change_stream(url, "cs", deny_delete=True)
     done = _discard(url, "--all")
@@ -79,7 +88,11 @@ def test_dead_letters_are_purged_from_a_deny_delete_stream_only_if_that_is_safe_
 def test_discard_refuses_to_purge_if_the_stream_has_consumers_that_the_user_cannot_list(
     start_own_nats,
 ):
-    """The command can't rule out that the purge would make those consumers skip events."""
+    """Purging dead letters can make some consumers skip events, so mnc inspects consumers first.
+
+    If the NATS user may not list them, `mnc dead-letters discard` removes nothing and names the
+    missing permission. The command succeeds once the stream has no consumers.
+    """
     url = _fill(start_own_nats(version=OLD_SERVERS[-1], extra_config=_USERS), _BOTH)
     purger, options = login(url, "purger"), ("--all", "--timeout", "3")
     assert "$JS.API.CONSUMER.LIST.cs" in _discard(purger, *options).stderr
@@ -89,7 +102,11 @@ def test_discard_refuses_to_purge_if_the_stream_has_consumers_that_the_user_cann
 
 
 def test_a_dead_letter_is_kept_if_removing_it_would_acknowledge_earlier_events(start_own_nats):
-    """With the ack policy `all`, removing a delivered message acknowledges all before it."""
+    """`mnc dead-letters discard` must not make a consumer skip events that it hasn't handled.
+
+    NATS treats the removal of a delivered message as its acknowledgement. For a consumer with the
+    ack policy `all`, that also acknowledges every earlier event, handled or not.
+    """
     url = _fill(start_own_nats(), [], ack_policy="all", delivered=2)
     for argument in ("--all", "2"):
         done = _discard(url, argument)

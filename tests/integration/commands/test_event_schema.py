@@ -22,7 +22,10 @@ _OPERATIONS = "insert,update,replace,delete,drop,snapshotBegin,snapshotEnd"
     ids=str,
 )
 def test_messages_match_their_schema(settings, example, deploy):
-    """Otherwise, generated types would promise fields that aren't there, or hide others."""
+    """Published payloads validate against the JSON Schema that `mnc config --events` prints.
+
+    Users generate types from the schema, so it must neither require absent fields nor omit any.
+    """
     deployment = deploy(
         collections=("users",),
         MONGO_WATCH_OPERATIONS=_OPERATIONS,

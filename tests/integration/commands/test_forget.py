@@ -39,9 +39,10 @@ def test_forget_resets_a_paused_collection_only_after_confirmation(deploy):
 
 
 def test_forget_permanently_discards_a_position_that_is_in_the_future(deploy):
-    """After a MongoDB restore, the stream's last event can be newer than the oplog.
+    """`mnc forget` unblocks a collection whose position is later than MongoDB's current time.
 
-    That event stays in the stream, and must not block the collection again after a restart.
+    That can happen after MongoDB is restored from a backup. The event with the future resume token
+    stays in the stream, and mnc must not try to resume from it after the next restart.
     """
     deployment = deploy(collections=["users"])
     connector = deployment.start_ready()
@@ -79,7 +80,11 @@ def test_forget_on_an_unwatched_collection_takes_effect_when_it_is_watched_again
 
 @pytest.mark.short_timers("requests")
 def test_forget_and_snapshot_accept_globs_and_a_snapshot_by_glob_skips_an_outbox(deploy, tmp_path):
-    """Operators repair many collections at once, which must not resend old outbox messages."""
+    """`mnc forget 't_*'` and `mnc snapshot '*.*'` act on many collections at once.
+
+    A snapshot of a transactional outbox would send its old messages again. So a collection that
+    publishes only inserts, as an outbox does, gets a snapshot only if it is named explicitly.
+    """
     path = tmp_path / "mnc.toml"
     path.write_text('[[collections]]\nmatch = ["outbox"]\nmongo_watch_operations = ["insert"]')
     deployment = deploy(collections=("t_1", "t_2", "outbox"), MNC_CONFIG=str(path))

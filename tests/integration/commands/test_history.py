@@ -42,7 +42,11 @@ def test_tail_finds_all_events_of_a_document_after_the_subject_layout_has_change
 
 
 def test_tail_finds_all_events_of_a_document_after_a_subject_layout_change_was_reverted(deploy):
-    """The oldest and newest events have the same layout, so only the marker shows the change."""
+    """NATS_SUBJECT changes from template A to B and back, with events published under each.
+
+    The oldest and newest events both use A. `mnc tail --id` has to learn about B from the
+    collection's marker, which lists the subjects used earlier.
+    """
     deployment = deploy(collections=["users"], make_stream=False)
     write = partial(deployment.db.users.update_one, {"_id": "ada"}, {"$inc": {"n": 1}}, upsert=True)
     for subject in (_DEFAULT, "{stream}.{collection}.{id}.{operation}", _DEFAULT, _DEFAULT):
@@ -52,7 +56,10 @@ def test_tail_finds_all_events_of_a_document_after_a_subject_layout_change_was_r
 
 
 def test_retry_removes_the_dead_letter_of_a_document_deleted_under_an_old_subject_layout(deploy):
-    """Consumers have already received the delete event, so the dead letter is obsolete."""
+    """A dead letter is obsolete once the delete event of its document has been published.
+
+    `mnc dead-letters retry` must find that delete event even though NATS_SUBJECT has changed since.
+    """
     deployment = deploy(collections=["users"], make_stream=False, NATS_OVERSIZE="deadletter")
     users = deployment.db.users
     _publish(deployment, _DEFAULT, lambda: users.insert_one({"_id": 1, "text": "x" * 2_000_000}))
@@ -95,7 +102,11 @@ def _listed(deployment, *options):
 def test_a_dead_letter_is_retried_in_its_original_database_after_the_default_has_changed(
     deploy, tmp_path, is_key_reused
 ):
-    """The subject only contains `users`, which now means a collection in another database."""
+    """The default database is the one in MONGO_URI, and subjects omit its name.
+
+    A dead letter of `shop.users` is stored under `users`, and the default then changes to `crm`.
+    `mnc dead-letters retry` must republish the document from `shop.users`, not from `crm.users`.
+    """
     deployment = deploy(collections=["users"], make_stream=False, NATS_OVERSIZE="deadletter")
     shop, crm = deployment.database, f"{deployment.database}_crm"
     _dead_letter(deployment, shop, 1)
@@ -117,7 +128,11 @@ def test_a_dead_letter_is_retried_in_its_original_database_after_the_default_has
 
 
 def test_a_dead_letter_is_retried_after_its_database_became_the_default(deploy):
-    """The dead letter's subject contains `shop.users`, but the collection is now just `users`."""
+    """The default database is the one in MONGO_URI, and subjects omit its name.
+
+    A dead letter is stored under `shop.users`, and `shop` then becomes the default. `mnc
+    dead-letters retry --collection users` must still find that dead letter.
+    """
     deployment = deploy(
         collections=["users"],
         make_stream=False,
@@ -138,7 +153,11 @@ def test_a_dead_letter_is_retried_after_its_database_became_the_default(deploy):
 
 
 def test_discard_rejects_an_ambiguous_collection_name_if_mongo_uri_is_not_set(deploy):
-    """Two databases each have a `users` collection with dead letters on the same subject."""
+    """`mnc dead-letters discard` must not guess which database `--collection users` refers to.
+
+    The stream has dead letters of both `shop.users` and `crm.users`, and no MONGO_URI supplies a
+    default database. The qualified name `crm.users` is accepted.
+    """
     deployment = deploy(collections=["users"], make_stream=False, NATS_OVERSIZE="deadletter")
     shop, crm = deployment.database, f"{deployment.database}_crm"
     _dead_letter(deployment, shop, 1)

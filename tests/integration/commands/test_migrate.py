@@ -79,7 +79,11 @@ def earlier(deployment):
 
 
 def test_migration_from_database_level_resume_tokens_has_no_gaps_or_duplicates(deployment, earlier):
-    """The old connector has published its last event without saving that event's resume token."""
+    """`mnc migrate` takes over from another connector that watched the whole database.
+
+    That connector published its last event without saving the event's resume token, so resuming
+    from the saved token would publish the event twice.
+    """
     write(deployment, "users", "movies", "users", "users")
     earlier.publish(4, unsaved=1)
     write(deployment, "movies", "quiet", "users", "quiet")
@@ -91,7 +95,11 @@ def test_migration_from_database_level_resume_tokens_has_no_gaps_or_duplicates(d
 
 
 def test_migration_from_collection_level_resume_tokens_has_no_gaps_or_duplicates(deploy):
-    """Each collection resumes where its old connector stopped, and publishes to a new stream."""
+    """`mnc migrate` takes over from other connectors that each watched one collection.
+
+    Each collection resumes where its old connector stopped. Together, the old streams and mnc's new
+    stream contain every change exactly once.
+    """
     deployment = deploy(collections=_COLLECTIONS[:2], make_stream=False)
     tokens = deployment.client[f"{deployment.database}_tokens"]
     streams = {name: f"{deployment.stream}-{name.upper()}" for name in deployment.collections}
@@ -122,7 +130,11 @@ def test_migration_from_collection_level_resume_tokens_has_no_gaps_or_duplicates
 
 
 def test_migrate_apply_does_what_the_dry_run_showed_and_is_idempotent(deployment, earlier):
-    """If a saved token is ahead of the stream, the stream's last event takes precedence."""
+    """`mnc migrate` chooses the same positions with and without `--apply`; a rerun keeps them.
+
+    In this scenario, the connector being replaced saved resume tokens for two changes that it never
+    published. So mnc has to resume from the last published events instead.
+    """
     write(deployment, "users", "movies", "movies", "users")
     earlier.publish(2, unpublished=2)
     before = state(deployment)
@@ -144,7 +156,10 @@ def test_migrate_apply_does_what_the_dry_run_showed_and_is_idempotent(deployment
 def test_migrate_changes_nothing_if_mongodb_cannot_resume_from_the_old_positions(
     deployment, earlier
 ):
-    """The command reports each affected collection, and exits with 2."""
+    """The resume tokens of the connector being replaced are outside the oplog window.
+
+    `mnc migrate --apply` reports each affected collection, and exits with 2.
+    """
     write(deployment, "users")
     earlier.publish(1)
     before = state(deployment)

@@ -11,6 +11,7 @@ import mnc
 def test_mnc_check_and_the_log_warn_if_the_compiled_encoder_is_missing(
     deploy, tmp_path, is_missing
 ):
+    """Without its native extension for encoding events, mnc still works but needs more CPU."""
     deployment = deploy(RAFT_CLUSTER_SIZE="1")
     if is_missing:
         shutil.copytree(

@@ -60,7 +60,10 @@ def test_a_collection_stays_paused_after_the_connector_restarts(deploy, tmp_path
 def test_a_collection_stays_paused_when_mnc_switches_back_to_a_previous_stream(
     deploy, start_own_nats
 ):
-    """The previous stream has its own checkpoint, which was saved before the pause."""
+    """NATS_STREAM_NAME changes from A to B, the collection is paused, and the name returns to A.
+
+    Each stream has its own checkpoint, and only B's records the pause. mnc must still honour it.
+    """
     deployment = deploy(collections=["users"], nats_server=start_own_nats(), make_stream=False)
     assert deployment.start_ready().terminate() == 0
     deployment.settings["NATS_STREAM_NAME"] = "moved"
@@ -84,7 +87,11 @@ def test_a_collection_stays_paused_when_mnc_switches_back_to_a_previous_stream(
 
 @pytest.mark.short_timers("retries")
 def test_a_rewind_publishes_the_changes_skipped_by_deleting_a_damaged_checkpoint(deploy):
-    """The error message for a damaged checkpoint recommends this procedure."""
+    """Deleting a damaged checkpoint restarts a collection without a marker from the current time.
+
+    Changes made before the deletion are skipped. The error message recommends `mnc rewind` to
+    publish them, and the test follows that advice.
+    """
     deployment = deploy(collections=["users"])
     assert deployment.start_ready().terminate() == 0
     tokens, own = deployment.db[TOKENS], {"_id.collection": "users"}
@@ -140,7 +147,10 @@ def test_a_running_snapshot_reports_its_progress_and_its_rate_limit_can_be_lifte
 
 @pytest.mark.short_timers("requests")
 def test_commands_accept_collection_names_that_contain_wildcard_characters(deploy, tmp_path):
-    """MongoDB allows `?` and `*` in collection names. Most commands still reject a real glob."""
+    """A collection that is literally named `faq?` or `a*b` must not be mistaken for a glob.
+
+    `mnc pause`, `mnc preview` and `mnc verify` still reject `a*`, which isn't a collection's name.
+    """
     deployment = deploy(MONGO_WATCH_COLLECTIONS="faq?,a*", NATS_OVERSIZE="deadletter")
     faq = deployment.db.create_collection("faq?")
     deployment.db["a*b"].insert_one({"_id": 1})
@@ -213,9 +223,10 @@ def test_invalid_pause_snapshot_and_rewind_requests_fail_with_a_reason_and_an_ex
 
 
 def test_a_rewind_ends_early_with_an_error_when_it_reaches_a_rename(deploy):
-    """Replaying changes can't rebuild a collection replaced by a rename, so a snapshot follows.
+    """`mnc rewind` stops at the point where another collection was renamed over the watched one.
 
-    The command reports how many changes it had republished.
+    MongoDB emits no events for the documents that the rename brought in, so mnc publishes a
+    snapshot instead of the remaining changes. The error gives the number of changes republished.
     """
     deployment = deploy(MONGO_SNAPSHOT="when_needed", MONGO_WATCH_OPERATIONS="insert,rename")
     deployment.start_ready()
@@ -250,7 +261,11 @@ def test_pause_reports_the_outcome_for_each_collection_if_mongodb_fails_midway(d
 
 
 def test_retry_keeps_the_dead_letters_of_a_document_whose_delete_was_never_published(deploy):
-    """Those dead letters are the only evidence that consumers still have a deleted document."""
+    """`mnc dead-letters retry` can't republish a document that no longer exists.
+
+    If the delete event itself became a dead letter, consumers still have the document. Its dead
+    letters are the only evidence of that, so they stay until a delete is published.
+    """
     deployment = deploy(
         NATS_OVERSIZE="deadletter", MONGO_FULL_DOCUMENT_BEFORE_CHANGE="whenAvailable"
     )
@@ -294,7 +309,10 @@ def test_retry_keeps_the_dead_letters_of_a_document_whose_delete_was_never_publi
 
 
 def test_retry_republishes_dead_letters_with_long_document_ids(deploy):
-    """Together, the ids are too long for a single query."""
+    """`mnc dead-letters retry` selects the documents to republish by a query on their ids.
+
+    Nine ids of 400 characters are too long for one such query, yet all must be republished.
+    """
     deployment = deploy(NATS_OVERSIZE="deadletter")
     connector = deployment.start_ready()
     ids = [f"{number:é<400}" for number in range(9)]
@@ -309,9 +327,10 @@ def test_retry_republishes_dead_letters_with_long_document_ids(deploy):
 
 
 def test_thousands_of_dead_letters_are_retried_with_a_single_snapshot_request(deploy):
-    """Each request takes seconds to reach the connector, so many requests would be slow.
+    """`mnc dead-letters retry` republishes documents by requesting a snapshot of just their ids.
 
-    The one dead letter that can't be retried must stay in the stream.
+    Each request takes seconds to reach the connector, so 2,000 dead letters share one. One document
+    has been deleted and can't be republished, so its dead letter stays in the stream.
     """
     deployment = deploy(NATS_OVERSIZE="deadletter")
     url, stream, users = deployment.nats_url, deployment.stream, deployment.db["users"]

@@ -42,7 +42,11 @@ def serve_bytes():
 
 
 def test_status_accepts_a_config_file_that_relies_on_a_mongodb_environment_variable(tmp_path):
-    """Otherwise `mnc status` and the container's health check would reject a valid file."""
+    """The config file hashes a field, which is valid only with MONGO_MASK_KEY in the environment.
+
+    `mnc status` doesn't use MongoDB, but must not ignore that variable. Otherwise the command, and
+    with it the container's health check, would reject a valid file.
+    """
     config = tmp_path / "mnc.toml"
     config.write_text('mongo_mask_fields = ["email:hash"]\n')
     environ = {"MNC_CONFIG": str(config), "MONGO_MASK_KEY": "k" * 16, "HTTP_PORT": "1"}

@@ -142,10 +142,11 @@ def _listed(run, *options):
 def test_a_collections_dead_letters_are_found_after_the_default_database_has_changed(
     run, collection, ids
 ):
-    """The collection's name in subjects depends on the default: `users` or `shop.users`.
+    """`mnc dead-letters` and `mnc tail` find a collection's dead letters under both of its names.
 
-    The dead letters of documents 42 and 43 don't record a database, so they belong to the
-    collection that is now called `users`.
+    Subjects call the collection `users` while `shop` is the default database (the one in
+    MONGO_URI), and `shop.users` otherwise. A dead letter that records no database is attributed to
+    the current default.
     """
     assert _listed(run, "--collection", collection) == [(collection, it) for it in ids]
 
@@ -184,7 +185,11 @@ def test_discard_by_sequence_number_rejects_dead_letters_outside_the_given_colle
 
 @pytest.mark.usefixtures("three_defaults")
 def test_discard_rejects_an_ambiguous_collection_name(run, tmp_path):
-    """Without MONGO_URI or a marker, `users` could mean either `crm.users` or `shop.users`."""
+    """`mnc dead-letters discard` must not guess which database `--collection users` refers to.
+
+    Both `crm.users` and `shop.users` have dead letters, and there is neither a MONGO_URI nor a
+    marker from which to learn the default database. The error lists both names.
+    """
     (tmp_path / "mnc.toml").write_text("")
     done = run("dead-letters", "--collection", "users", "discard", "--all")
     assert done.returncode == 1

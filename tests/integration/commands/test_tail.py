@@ -79,7 +79,11 @@ async def in_thread(function, *arguments):
 async def test_the_stream_follower_returns_only_events_and_keeps_their_order(
     nats_server, stream, follow
 ):
-    """The follower skips both mnc's position markers and JetStream's subject delete markers."""
+    """`StreamFollower`, which reads the stream for `mnc tail`, skips bookkeeping messages.
+
+    Those are mnc's position markers, and the placeholders that JetStream writes when a subject's
+    last message is removed.
+    """
     subjects = [f"{stream}.users.insert.{number}" for number in range(600)]
     await in_thread(publish, nats_server, [*subjects[:300], f"{stream}_position.users"])
     await in_thread(publish, nats_server, subjects, b"", _MARKER)
@@ -92,6 +96,7 @@ async def test_the_stream_follower_returns_only_events_and_keeps_their_order(
 async def test_a_stream_follower_without_a_start_returns_only_events_published_after_it_opens(
     nats_server, stream, follow
 ):
+    """`StreamFollower` reads the stream for `mnc tail`, which by default shows only new events."""
     await in_thread(publish, nats_server, [f"{stream}.users.insert.1"])
     followed = await follow(nats_server, stream, start=None)
     await followed.follower.open()
@@ -101,7 +106,10 @@ async def test_a_stream_follower_without_a_start_returns_only_events_published_a
 
 
 async def test_a_recreated_stream_is_read_from_its_beginning(nats_server, stream, follow):
-    """The new stream reuses the same sequence numbers for different messages."""
+    """The stream is deleted and recreated while the reader behind `mnc tail` is following it.
+
+    Sequence numbers start at 1 again, so continuing from the last number would skip events.
+    """
     await in_thread(publish, nats_server, [f"{stream}.users.insert.1"] * 2)
     followed = await follow(nats_server, stream)
     await followed.read(2)
@@ -115,7 +123,11 @@ async def test_a_recreated_stream_is_read_from_its_beginning(nats_server, stream
 async def test_a_changed_creation_time_of_the_same_stream_causes_no_duplicates(
     start_own_nats, follow
 ):
-    """Before 2.14.6, nats-server changes that time after a stream update between two restarts."""
+    """`mnc tail` rereads a recreated stream, but a new creation time doesn't prove a recreation.
+
+    Before 2.14.6, nats-server reports a new creation time for the same stream after a restart, a
+    configuration update and another restart.
+    """
 
     def restart(server):
         server.stop()
@@ -139,6 +151,7 @@ async def test_a_changed_creation_time_of_the_same_stream_causes_no_duplicates(
 
 
 async def test_cancelling_a_read_loses_no_messages(nats_server, stream, follow):
+    """`StreamFollower`, which reads the stream for `mnc tail`, resumes after a cancelled read."""
     followed = await follow(nats_server, stream)
     for number in range(20):
         await in_thread(publish, nats_server, [f"{stream}.users.insert.{number}"])
@@ -151,7 +164,10 @@ async def test_cancelling_a_read_loses_no_messages(nats_server, stream, follow):
 async def test_the_stream_follower_respects_the_consumer_limits_of_the_server_and_the_stream(
     start_own_nats, follow
 ):
-    """The follower stays within the limits, so it never has to replace its consumer."""
+    """`StreamFollower`, which reads the stream for `mnc tail`, adapts to low JetStream limits.
+
+    With `max_request_batch` at 7 and `max_ack_pending` at 5, one consumer reads all 30 events.
+    """
     server = start_own_nats(extra_config="jetstream { limits { max_request_batch: 7 } }")
     limits = {"max_ack_pending": 5, "inactive_threshold": 5 * 10**9}
     config = {"name": "cs", "subjects": ["cs.*.*.*"], "consumer_limits": limits}
@@ -164,7 +180,10 @@ async def test_the_stream_follower_respects_the_consumer_limits_of_the_server_an
 
 
 async def test_the_stream_follower_resumes_without_a_gap_after_a_nats_crash(start_own_nats, follow):
-    """The follower also receives a message that is larger than its batch size limit."""
+    """`StreamFollower`, which reads the stream for `mnc tail`, returns every message once.
+
+    One message after the crash has 12 MiB, more than the follower normally fetches at a time.
+    """
     config = "max_payload: 16MB"
     server = start_own_nats(extra_config=config)
     await in_thread(create_stream, server.url, "cs")
@@ -223,7 +242,11 @@ def test_tail_filters_by_collection_and_starts_at_a_given_sequence_number(nats_s
 
 
 def test_tail_finds_the_events_from_before_the_subjects_changed(nats_server, stream_name):
-    """The marker lists the old subject filters, which may also match other collections."""
+    """`mnc tail --collection users` also reads the subjects that the collection used earlier.
+
+    The collection's marker lists those subjects as wildcard filters. Here the old filter also
+    matches an event of `movies`, which must not be printed.
+    """
     stream = stream_name
     config = {"name": stream, "subjects": [f"{stream}.>", f"{stream}_position.*"]}
     assert "error" not in ask_jetstream(nats_server.url, f"STREAM.CREATE.{stream}", config)
@@ -258,7 +281,11 @@ def test_tail_waits_for_the_server_and_the_stream(start_own_nats):
 
 
 def test_tail_with_until_now_waits_for_nats_before_it_looks_up_a_documents_events(start_own_nats):
-    """The command needs the markers in NATS, or it would omit events under earlier subjects."""
+    """`mnc tail --until-now --id 1` is started while NATS is down, and prints the event later.
+
+    The command must wait until it can read the markers, which list the subjects that each
+    collection used in the past. Without that list, it could omit some of the document's events.
+    """
     server = start_own_nats()
     create_stream(server.url, "cs")
     publish(server, ["cs.users.insert.1"])

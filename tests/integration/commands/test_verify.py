@@ -207,10 +207,11 @@ def test_documents_whose_events_have_expired_are_reported_as_unknown_instead_of_
 def test_a_missing_document_is_reported_if_the_streams_size_limit_has_evicted_nothing(
     deploy, tmp_path
 ):
-    """A limit that was never reached can't explain why the document has no event.
+    """`mnc verify` reports a document without events as "unknown" if they may have been evicted.
 
-    The test also checks that a delete event still counts after its large payload has left the
-    object store.
+    This stream has a size limit but never reached it, so such a document is reported as "missing".
+    The test also checks that a delete event is still recognized after its oversized payload has
+    been purged from the object store.
     """
     deployment = deploy(
         collections=("users",),
@@ -233,7 +234,10 @@ def test_a_missing_document_is_reported_if_the_streams_size_limit_has_evicted_no
 
 
 def test_verify_compares_with_the_key_value_bucket_when_events_have_expired(deploy, tmp_path):
-    """The bucket keeps every document, so all of them can still be verified."""
+    """With NATS_KV_BUCKET, mnc keeps each document's latest version in a NATS key-value bucket.
+
+    `mnc verify` can then check even the documents whose events have expired from the stream.
+    """
     bucket = {"NATS_PAYLOAD": "document", "MONGO_SNAPSHOT": "when_needed"}
     deployment = deploy(collections=("users",), NATS_KV_BUCKET="{collection}", **bucket)
     users = deployment.db["users"]

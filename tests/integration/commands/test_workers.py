@@ -34,6 +34,11 @@ def _publish(deployment, connector, ids):
 def test_the_skip_command_skips_only_the_change_that_the_worker_is_stuck_on(
     deploy, subjects, options
 ):
+    """`mnc workers skip` unblocks a worker, a client application that handles each change.
+
+    The worker's handler keeps failing on one insert. After the skip, all other changes are handled,
+    including a later change of the same document.
+    """
     deployment = deploy(collections=("users",), **subjects)
     connector = deployment.start_ready()
     _publish(deployment, connector, ["before the worker"])
@@ -56,6 +61,12 @@ def test_the_skip_command_skips_only_the_change_that_the_worker_is_stuck_on(
 
 
 def test_the_workers_command_can_restart_repartition_and_remove_a_worker(deploy):
+    """`mnc workers` manages the JetStream consumers of a worker, a client that handles changes.
+
+    `restart` moves the worker back to a given time. `repartition` keeps its pending changes when
+    the subjects go from two partitions to three. `remove` deletes its consumers once it has
+    stopped.
+    """
     deployment = deploy(collections=("users",), **_partitions(2))
     connector = deployment.start_ready()
     _publish(deployment, connector, range(10))
@@ -89,6 +100,11 @@ def test_the_workers_command_can_restart_repartition_and_remove_a_worker(deploy)
 def test_restarting_a_worker_keeps_its_consumer_if_the_nats_user_may_not_recreate_it(
     deploy, start_own_nats
 ):
+    """`mnc workers restart` deletes and recreates the JetStream consumer of a client application.
+
+    Without the permission to create consumers, the command must fail before deleting anything,
+    because the consumer holds the application's progress.
+    """
     denied = 'permissions: {publish: {deny: "$JS.API.CONSUMER.CREATE.*.*"}}'
     users = f'{{user: mnc, password: "a-password", {denied}}}, {{user: test, password: test}}'
     server = start_own_nats(extra_config=f"authorization: {{users: [{users}]}}\nno_auth_user: test")

@@ -13,7 +13,11 @@ def deployment(deploy):
 
 
 def test_a_watched_database_that_does_not_exist_causes_a_warning(deployment):
-    """The warning shows how to write a dotted collection name, in case the user meant one."""
+    """In MONGO_WATCH_COLLECTIONS, `crm.users` means the collection `users` in the database `crm`.
+
+    If there is no such database, the user may have meant a collection with a dot in its name. The
+    warning shows how to write that, for example `shop.crm.users`.
+    """
     wanted = f"{deployment.database}.{deployment.database}_crm.NAME"
     checked = run_check(deployment.settings, "--json")
     assert checked.level("MongoDB", "other databases") == "warning"
@@ -25,9 +29,10 @@ def test_a_watched_database_that_does_not_exist_causes_a_warning(deployment):
 
 
 def test_a_dotted_collection_name_that_is_parsed_as_another_database_is_reported(deployment):
-    """`fs.files` means `files` in the database `fs`, but only a collection `fs.files` exists.
+    """The user watches `fs.files`, meaning the collection of that name in the default database.
 
-    The instance suggests the qualified name, and isn't ready until the collection in `fs` exists.
+    mnc reads the entry as the collection `files` in the database `fs`. While only the former
+    exists, the instance isn't ready, and suggests writing `<database>.fs.files`.
     """
     remedy = f"write {deployment.database}.fs.files"
     deployment.db["fs.files"].insert_one({})

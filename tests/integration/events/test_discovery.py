@@ -124,7 +124,11 @@ def test_temporary_collections_of_mongodb_are_not_watched(deploy):
 
 @pytest.mark.short_timers("releases")
 def test_a_collection_replaced_by_a_view_is_unwatched_after_its_backlog_is_published(deploy):
-    """The view appears while mnc is down, with 200 updates pending and a snapshot unfinished."""
+    """While mnc is down, a collection that matches a glob is renamed, and a view takes its name.
+
+    A view has no events, so mnc stops watching the name. It must first publish the 200 updates made
+    before the rename, and an unfinished snapshot must not block that.
+    """
     deployment = deploy(collections=(), MONGO_WATCH_COLLECTIONS="orders_*")
     database = deployment.db
     database["orders_1"].insert_many({"_id": number} for number in range(200))

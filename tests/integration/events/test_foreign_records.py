@@ -22,7 +22,11 @@ def _wait_for_inserts(deployment, count):
 
 
 def test_messages_and_checkpoint_fields_from_other_applications_are_ignored(deploy):
-    """`mnc` must not mistake a foreign message id for a resume token, or a field for a command."""
+    """Another application publishes to mnc's stream and adds fields to its checkpoints.
+
+    After a restart, mnc must not resume from a foreign message id that looks like a resume token,
+    or interpret a foreign field such as `paused` as an operator's request.
+    """
     deployment = deploy(collections=["users"])
     connector = deployment.start_ready()
     deployment.db.users.insert_one({"_id": 0})

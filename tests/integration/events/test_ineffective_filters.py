@@ -7,7 +7,10 @@ from tests.support.waiting import wait_until
 
 
 def test_commands_report_a_pipeline_that_matches_no_document(deploy):
-    """`mnc check`, `mnc preview` and `mnc verify` notice that "paid" never matches "Paid"."""
+    """MONGO_PIPELINE selects the status "paid", but all documents have "Paid".
+
+    `mnc check`, `mnc preview` and `mnc verify` each point out that the pipeline filters them out.
+    """
     pipeline = json.dumps([{"$match": {"fullDocument.status": "paid"}}])
     deployment = deploy(collections=["users"], MONGO_PIPELINE=pipeline, MONGO_SNAPSHOT="initial")
     deployment.db.users.insert_many({"_id": it, "status": "Paid"} for it in range(20))
@@ -26,6 +29,11 @@ def test_commands_report_a_pipeline_that_matches_no_document(deploy):
 
 
 def test_verify_reports_unknown_if_the_pipeline_filters_out_all_snapshot_events(deploy):
+    """A MONGO_PIPELINE that passes only inserts and updates drops a snapshot's `read` events.
+
+    The existing documents then have no events to compare with. `mnc verify` counts them as
+    "unknown", names the setting, and exits with 3.
+    """
     pipeline = json.dumps([{"$match": {"operationType": {"$in": ["insert", "update"]}}}])
     deployment = deploy(collections=["users"], MONGO_PIPELINE=pipeline, MONGO_SNAPSHOT="initial")
     deployment.db.users.insert_many({} for _ in range(20))
@@ -58,7 +66,11 @@ def test_collection_and_field_exclusions_that_match_nothing_are_reported(deploy)
 def test_filter_mistakes_that_depend_on_the_data_are_reported_by_check_preview_and_status(
     deploy, tmp_path
 ):
-    """For example, a filter for updates of `pay` misses updates of fields nested within `pay`."""
+    """Some mistakes in filter settings only show when mnc looks at the actual collections.
+
+    For example, a pipeline that tests `updatedFields.pay` works if `pay` is a number. If `pay` is a
+    subdocument, the pipeline misses updates of `pay.state`, so mnc warns.
+    """
     names = {
         "$map": {"input": {"$objectToArray": "$updateDescription.updatedFields"}, "in": "$$this.k"}
     }

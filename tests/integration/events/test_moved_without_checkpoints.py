@@ -33,7 +33,11 @@ def _wait_for_the_change(deployment):
 
 
 def test_a_paused_collection_stays_paused_after_a_move_to_a_new_stream_without_checkpoints(paused):
-    """The old stream records the pause and the position, so `mnc resume` skips no change."""
+    """NATS_STREAM_NAME changes, and the checkpoint collection is dropped at the same time.
+
+    mnc recovers both the pause and the position from the old stream, so `mnc resume` skips no
+    change.
+    """
     paused.db.drop_collection(paused.settings["MONGO_RESUME_TOKENS_COLLECTION"])
     paused.start().wait_for_log("lane.paused")
     assert paused.run("resume", "users").returncode == 0
@@ -57,9 +61,10 @@ def test_the_stream_and_the_checkpoint_collection_can_change_together(
 
 
 def test_mnc_suggests_a_rewind_if_stream_checkpoint_and_cluster_names_all_change(paused):
-    """The old position could belong to a second connector, so mnc doesn't adopt it.
+    """With all three names changed, mnc can't tell whether the old stream's marker is its own.
 
-    The suggested `mnc rewind` command publishes the change that was missed.
+    The marker could belong to another connector, so mnc starts from the current time and logs a
+    warning. The `mnc rewind` command in that warning publishes the change that was skipped.
     """
     paused.settings |= {"MONGO_RESUME_TOKENS_COLLECTION": "other_tokens", "RAFT_CLUSTER_NAME": "b"}
     (warning,) = paused.start_ready().log("position.found_elsewhere")
@@ -73,9 +78,11 @@ def test_mnc_suggests_a_rewind_if_stream_checkpoint_and_cluster_names_all_change
 def test_mnc_suggests_a_rewind_for_collections_created_during_a_move_to_a_new_stream(
     deploy, start_own_nats
 ):
-    """The checkpoint collection changes too, so mnc has no position for such a collection.
+    """A collection that matches a glob is created while mnc is down.
 
-    The suggested `mnc rewind` command publishes the missed insert.
+    mnc restarts with a new stream and a new checkpoint collection, so it has no position from
+    before the creation and misses the first insert. It logs a warning with an `mnc rewind` command,
+    which publishes that insert.
     """
     deployment = deploy(collections=["u*"], nats_server=start_own_nats(), make_stream=False)
     deployment.db.uploads.insert_one({})
@@ -93,10 +100,11 @@ def test_mnc_suggests_a_rewind_for_collections_created_during_a_move_to_a_new_st
 def test_mnc_suggests_a_rewind_if_a_position_in_the_old_stream_may_have_been_deleted(
     deploy, start_own_nats
 ):
-    """`mnc` deletes the position of a dropped collection, and later moves to a new stream.
+    """`mnc` restarts with a new stream and checkpoint collection, and has no position for `users`.
 
-    `users` has no position in the old stream, so mnc can't rule out that it was the dropped
-    collection. The suggested `mnc rewind` command publishes its missed insert.
+    The old stream shows that mnc once deleted the marker of a dropped collection, but not of which
+    one. So `users` may have been watched before, and starting from now may skip changes. mnc logs a
+    warning with an `mnc rewind` command, which publishes the skipped insert.
     """
     deployment = deploy(collections=["u*"], nats_server=start_own_nats(), make_stream=False)
     deployment.db.uploads.insert_one({})

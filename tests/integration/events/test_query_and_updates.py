@@ -9,7 +9,10 @@ from tests.support.waiting import wait_until
 
 @pytest.mark.parametrize("hidden", ["ssn", "tags.0"], ids=["compiled", "python"])
 def test_only_a_document_that_stops_matching_the_query_gets_the_unmatched_header(deploy, hidden):
-    """A document that leaves MONGO_QUERY is published as a delete with `Mnc-Unmatched`."""
+    """An update after which a document no longer matches MONGO_QUERY is published as a delete.
+
+    The header `Mnc-Unmatched` lets consumers distinguish that event from a real delete.
+    """
     deployment = deploy(
         collections=["users"], MONGO_QUERY='{"active": true}', MONGO_EXCLUDE_FIELDS=hidden
     )
@@ -120,7 +123,10 @@ def _compare_with_images(deploy, seed, **settings):
 
 
 def test_verify_still_compares_fields_whose_updates_are_not_ignored(deploy):
-    """Ignoring updates of `pay.at` must not hide a stale `pay.state` from `mnc verify`."""
+    """With `MONGO_IGNORE_UPDATES_OF=pay.at`, `mnc verify` tolerates differences only in `pay.at`.
+
+    An update of the sibling field `pay.state` is missing from the stream, and must be reported.
+    """
     deployment = deploy(collections=["users"], MONGO_IGNORE_UPDATES_OF="pay.at")
     deployment.start_ready(MONGO_IGNORE_UPDATES_OF="pay")
     deployment.db.users.insert_one({"_id": 1, "pay": {"state": 1}})

@@ -17,7 +17,7 @@ def deployment(deploy):
 
 
 async def test_a_cancelled_service_closes_its_mongodb_client(deployment, monkeypatch):
-    """An open client keeps its threads and connections until it is garbage collected."""
+    """A client left open would keep its threads and connections until it is garbage collected."""
     alone = {"RAFT_CLUSTER_SIZE": "1", "HTTP_HOST": "127.0.0.1", "HTTP_PORT": "0"}
     settings = load_settings(deployment.settings | alone)
     drivers = build_drivers(settings)

@@ -115,7 +115,10 @@ def test_an_unanswered_handshake_times_out_and_its_socket_is_closed(connect, gat
 
 
 def test_one_timeout_replaces_all_idle_connections(connect, gateway):
-    """If the pool kept its other dead connections, each would fail one more command."""
+    """All pooled connections to MongoDB die silently, and only the first command may time out.
+
+    If the pool kept the other dead connections, each of them would make one more command fail.
+    """
     connection = connect(gateway.port)
     with _open_cursor(connection) as first, _open_cursor(connection) as second:
         first.get_more(1, await_ms=1)
@@ -147,6 +150,7 @@ async def test_cancelling_a_call_whose_reply_is_lost_leaks_no_cursor(
 
 @pytest.mark.own_topology
 def test_a_cursor_is_closed_once_its_replica_set_member_is_reachable_again(tmp_path):
+    """Closing a cursor fails during a network outage, so mnc must retry or the cursor leaks."""
     with (
         mongo_cluster(tmp_path / "set") as cluster,
         cluster.connected(name := cluster.primary()) as member,

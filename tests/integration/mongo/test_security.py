@@ -130,7 +130,11 @@ async def test_each_kind_of_login_can_open_a_change_stream_and_store_a_checkpoin
 
 @pytest.mark.sample
 async def test_minimal_privileges_suffice_to_look_up_updated_documents_in_bulk(secured):
-    """Without `listCollections`, mnc still detects a clustered collection and never scans it."""
+    """`mnc` fetches the full documents for many update events with one `$in` query on their ids.
+
+    On a clustered collection, that query would be a full scan, so mnc must not send it. mnc has to
+    recognize such a collection even without the `listCollections` privilege.
+    """
     uri = secured.uri_of("minimal")
     with MongoClient(secured.root_uri) as client:
         db, names = client[DATABASE], ["plain", "collated", "clustered"]
@@ -148,7 +152,10 @@ async def test_minimal_privileges_suffice_to_look_up_updated_documents_in_bulk(s
 
 
 async def test_minimal_privileges_suffice_for_mongo_query(secured):
-    """Without `listCollections`, the query still uses the collection's default collation."""
+    """The MONGO_QUERY filter uses a collection's collation even if `listCollections` is denied.
+
+    In a case-insensitive collection, a filter for the id "b" must match the document "B".
+    """
     environ = {"MONGO_URI": secured.uri_of("minimal"), "MONGO_WATCH_COLLECTIONS": "queried"}
     connection = MongoConnection.of(load_settings(environ), app_name="mnc")
     source = MongoChangeSource(connection, options=CaptureOptions(query='{"_id": "b"}'))

@@ -40,7 +40,11 @@ def _events(deployment, count):
 
 @pytest.mark.parametrize("watched", ["users,users2", "users*", "*{}.users*"])
 def test_the_atlas_tenant_prefix_is_removed_from_database_names_in_events(deployment, watched):
-    """Atlas' shared tiers can prefix database names. The test covers renames and globs too."""
+    """On Atlas' shared tiers, change events can name the database `shop` as `<ObjectId>_shop`.
+
+    Published events must have the plain name, including the target of a rename, whether the
+    collection is watched by name or by a glob.
+    """
     deployment.settings["MONGO_WATCH_COLLECTIONS"] = watched.format(deployment.database)
     deployment.start_ready().kill()
     deployment.db.users.insert_one({"_id": 1})
@@ -55,6 +59,10 @@ def test_the_atlas_tenant_prefix_is_removed_from_database_names_in_events(deploy
 
 
 def test_rewind_republishes_events_whose_database_name_has_an_atlas_tenant_prefix(deployment):
+    """On Atlas' shared tiers, change events can name the database `shop` as `<ObjectId>_shop`.
+
+    `mnc rewind` must recognize those events, and republish them with the plain name.
+    """
     deployment.start_ready()
     deployment.db.users.insert_one({"_id": 1})
     (first,) = _events(deployment, 1)
@@ -64,6 +72,10 @@ def test_rewind_republishes_events_whose_database_name_has_an_atlas_tenant_prefi
 
 
 async def test_documents_are_looked_up_in_the_database_without_the_atlas_tenant_prefix(deployment):
+    """On Atlas' shared tiers, change events can name the database `shop` as `<ObjectId>_shop`.
+
+    To fetch the full documents for update events, mnc must query `shop`.
+    """
     database = deployment.db
     database.users.insert_many({"_id": number} for number in range(50))
     start = lookups.now(database)
@@ -77,6 +89,11 @@ async def test_documents_are_looked_up_in_the_database_without_the_atlas_tenant_
 def test_an_event_with_an_unknown_database_prefix_stalls_its_collection_and_is_not_skipped(
     deployment, proxy
 ):
+    """A proxy makes MongoDB's events name the database `other-shop` instead of `shop`.
+
+    mnc only knows how to remove the prefix that Atlas adds. Skipping the event could lose a change,
+    so mnc reports the problem in `/readyz`, and publishes the event once the name is correct.
+    """
     connector = deployment.start_ready()
     proxy.prefix = "other-"
     deployment.db.users.insert_one({"_id": 1})
@@ -92,7 +109,10 @@ def test_an_event_with_an_unknown_database_prefix_stalls_its_collection_and_is_n
 def test_a_real_database_name_that_looks_like_an_atlas_tenant_prefix_is_kept(
     deployment, proxy, watched, count
 ):
-    """Events of a database called `<ObjectId>_shop` must not be attributed to `shop`."""
+    """Atlas' shared tiers can report `shop` as `<ObjectId>_shop`, and mnc removes that prefix.
+
+    If a database really has such a name, its events must not be attributed to `shop`.
+    """
     proxy.prefix, real = "", TENANT + deployment.database
     deployment.start_ready(MONGO_WATCH_COLLECTIONS=watched.format(deployment.database))
     deployment.db.users.insert_one({"_id": 1})

@@ -34,9 +34,10 @@ def _use_quiet_collections(aged):
 
 
 def test_position_markers_are_renewed_so_that_nats_reads_little_of_a_large_stream(mongod, tmp_path):
-    """`mnc` rewrites the markers of idle and paused collections as the stream grows.
+    """`mnc` rewrites the markers of idle and paused collections to keep them near the stream's end.
 
-    A restart or a new event then makes NATS read only a few blocks from disk.
+    A marker far back in a large stream can make nats-server scan the messages after it. With recent
+    markers, a restart of mnc or a new event reads only a few blocks from disk.
     """
     with aged_stream(mongod, tmp_path, markers=Markers.KEPT_UP) as aged:
         assert aged.deployment.run("pause", BUSY).returncode == 0
@@ -55,6 +56,10 @@ def test_position_markers_are_renewed_so_that_nats_reads_little_of_a_large_strea
 def test_old_markers_from_the_previous_mnc_version_cause_no_scan_of_a_large_stream(
     mongod, tmp_path
 ):
+    """An earlier mnc version left the markers of idle collections at the start of a large stream.
+
+    After an upgrade, finding and replacing those markers must cause few disk reads in NATS.
+    """
     with aged_stream(mongod, tmp_path, markers=Markers.OF_RELEASE) as aged:
         wait_until(lambda: _marker_age_s(aged, BUSY) > 30, timeout_s=60, what="old markers")
         for _ in range(2):  # before and after the markers were superseded

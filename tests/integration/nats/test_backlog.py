@@ -92,7 +92,12 @@ def _selected(stored, filters, start=1):
 async def test_a_stream_follower_returns_every_message_that_matches_its_filters(
     nursery, start_own_nats, seed, version
 ):
-    """The follower skips ahead by `Mnc-Previous` headers, which may be missing or dangling."""
+    """`StreamFollower`, which reads the stream for `mnc tail`, skips only irrelevant messages.
+
+    To avoid a full scan, it uses each event's `Mnc-Previous` header, which points to the
+    collection's previous event. In this random stream, some headers are missing or point to removed
+    messages.
+    """
     rng, url = random.Random(seed), start_own_nats(version=version).url
     stored = _fill(url, "cs", rng)
     session = await _connected(nursery, url)
@@ -122,7 +127,11 @@ async def test_a_stream_follower_returns_every_message_that_matches_its_filters(
 async def test_a_stream_follower_reads_the_backlog_and_new_messages_despite_cancellations(
     nursery, start_own_nats
 ):
-    """Each cancellation makes the follower locate the remaining messages again."""
+    """`StreamFollower`, which reads the stream for `mnc tail`, resumes after a cancelled read.
+
+    The test cancels three reads and publishes a new event after each. Every matching message, old
+    or new, must be returned once and in order.
+    """
     rng, url, filters = random.Random(0), start_own_nats().url, ["cs.rare.*.*", "cs_deadletter.*"]
     _fill(url, "cs", rng)
     session = await _connected(nursery, url)

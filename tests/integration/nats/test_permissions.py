@@ -108,7 +108,11 @@ def test_the_permissions_block_in_the_manual_works_unedited(server, deploy, tmp_
 
 
 def test_the_documented_permissions_for_serve_suffice_to_publish_events(server, deployment):
-    """Only the web UI's list of latest events needs more, and it names the missing permission."""
+    """The NATS user has only the permissions that the manual lists for `mnc serve`.
+
+    The web UI's list of latest events also needs `CONSUMER.CREATE`, so the web UI names that
+    missing permission instead of showing events.
+    """
     _permit(server, deployment, "mnc serve")
     connector = deployment.start_ready(NATS_OVERSIZE="stop")
 
@@ -240,6 +244,10 @@ def test_discarding_the_dead_letters_of_one_collection_needs_no_consumer_permiss
 
 @pytest.mark.short_timers("denials", "watches")
 def test_an_optional_permission_that_is_granted_later_is_used_without_a_restart(server, deployment):
+    """`mnc` keeps retrying a denied subscription to JetStream's advisories about new consumers.
+
+    The retries don't flood the log, and succeed once the NATS user gets the permission.
+    """
     advisory = f"$JS.EVENT.ADVISORY.CONSUMER.CREATED.{deployment.stream}.*"
     publish = f'"$JS.API.STREAM.>", "$SYS.>", "{deployment.stream}_position.*"'
     reload(server, _CONFIG.format(publish=publish, subscribe=f'"{_INBOX_PREFIX}.>"'))

@@ -149,18 +149,24 @@ def _assert_publishes(deployment):
 
 @pytest.mark.setting("NATS_JS_DOMAIN")
 def test_events_reach_the_stream_in_another_domain(deploy, start_own_nats):
+    """With NATS_JS_DOMAIN, mnc connects to a leaf node and publishes to JetStream on the hub."""
     _assert_publishes(_at_a_leaf_node(deploy, start_own_nats))
 
 
 @pytest.mark.setting("NATS_JS_API_PREFIX")
 def test_events_reach_the_stream_in_another_account(deploy, start_own_nats):
+    """With NATS_JS_API_PREFIX, mnc uses the JetStream API that another NATS account exports."""
     _assert_publishes(_in_another_account(deploy, start_own_nats))
 
 
 def test_a_subject_that_the_nats_account_does_not_import_is_reported_by_name(
     deploy, start_own_nats
 ):
-    """Without this check, the only symptom would be incomplete batches."""
+    """The stream is in another NATS account, and mnc's account doesn't import the event subjects.
+
+    `/readyz` and `mnc check` name those subjects. Otherwise the events would go nowhere, and the
+    operator would only see errors about incomplete batches.
+    """
     deployment = _in_another_account(deploy, start_own_nats, without="{stream}.>")
     connector = deployment.start()
     connector.wait_not_ready(f"nobody receives messages to {deployment.stream}.*.*.*")
@@ -173,7 +179,11 @@ def test_a_subject_that_the_nats_account_does_not_import_is_reported_by_name(
 def test_a_leaf_node_stream_with_overlapping_subjects_blocks_readiness_until_deleted(
     deploy, start_own_nats
 ):
-    """A stream left from before NATS_JS_DOMAIN was set would also store and acknowledge events."""
+    """`mnc` publishes through a leaf node to the hub, but a leaf stream has the same subjects.
+
+    Such a stream may be left from before NATS_JS_DOMAIN was set. It would also store and
+    acknowledge the events, so an acknowledgement wouldn't prove that the hub has them.
+    """
     deployment = _at_a_leaf_node(deploy, start_own_nats)
     leaf = deployment.settings["NATS_SERVER_URL"]
     create_stream(leaf, "old", subjects=[f"{deployment.stream}.>"])
@@ -187,9 +197,10 @@ def test_a_leaf_node_stream_with_overlapping_subjects_blocks_readiness_until_del
 def test_a_singleton_export_of_the_jetstream_api_allows_publishing_but_not_reading(
     deploy, start_own_nats
 ):
-    """An account export allows one reply per request by default, but reading needs several.
+    """The stream's NATS account exports the JetStream API with `response_type: singleton`.
 
-    The web UI can't list events, and suggests `response_type: stream`.
+    That default allows one reply per request, which is enough to publish but not to fetch a batch
+    of messages. The web UI can't list events, and suggests `response_type: stream`.
     """
     deployment = _in_another_account(deploy, start_own_nats, answers="singleton")
     connector = deployment.start_ready()

@@ -59,7 +59,11 @@ def test_large_events_never_disconnect_the_leaf_node_from_its_hub(deploy, start_
 
 
 def test_events_over_the_max_payload_of_the_hub_go_to_the_object_store(deploy, start_own_nats):
-    """The hub's limit is below that of the leaf node, and below the usual object chunk size."""
+    """`mnc` connects to a NATS leaf node whose hub accepts smaller messages than the leaf does.
+
+    mnc must detect the hub's limit of 100 kB and put larger events in the object store. It must
+    also use smaller chunks than usual there, so that each chunk fits the limit.
+    """
     leaf = LeafNode(start_own_nats, hub_max_payload=100_000)
     deployment = _deploy_behind(leaf, deploy, NATS_ACK_TIMEOUT_S="2")
     connector = deployment.start_ready()

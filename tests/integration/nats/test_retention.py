@@ -100,7 +100,10 @@ def test_age_and_size_limits_apply_to_new_and_existing_streams(deploy, start_own
 def test_the_max_age_for_new_streams_never_changes_an_existing_stream(
     deploy, start_own_nats, tmp_path
 ):
-    """The shipped manifests set NATS_NEW_STREAM_MAX_AGE, and an upgrade must not delete events."""
+    """NATS_NEW_STREAM_MAX_AGE applies only at the moment when mnc creates a stream.
+
+    mnc's deployment manifests set it, so upgrading to them must not expire existing events.
+    """
     deployment = deploy(nats_server=start_own_nats(), collections=["users"], make_stream=False)
     assert deployment.start_ready().terminate() == 0
     config = tmp_path / "mnc.toml"
@@ -114,9 +117,10 @@ def test_the_max_age_for_new_streams_never_changes_an_existing_stream(
 
 
 def test_the_stream_and_the_payload_bucket_share_the_available_storage(deploy, start_own_nats):
-    """The stream's size limit reserves all storage, so mnc lowers it to fit large payloads.
+    """NATS reserves a stream's whole size limit, which here is all of the server's storage.
 
-    mnc raises the limit again after the payloads are purged and the stream fills up.
+    That leaves no room for the payload bucket, the object store for oversized events, so mnc lowers
+    the stream's limit. mnc raises it again once the bucket is purged and the stream fills up.
     """
     server = start_own_nats(extra_config="jetstream: {max_file_store: 16MB}")
     deployment = deploy(nats_server=server, collections=["users"], make_stream=False)
@@ -132,9 +136,10 @@ def test_the_stream_and_the_payload_bucket_share_the_available_storage(deploy, s
 
 @pytest.mark.setting("NATS_STREAM_REPLICAS")
 def test_the_replicas_setting_applies_to_every_stream_and_bucket(deploy, start_own_nats, tmp_path):
-    """Without the setting, a new stream on a NATS cluster gets three replicas.
+    """NATS_STREAM_REPLICAS goes from 1 to 3, and mnc updates all of its streams and buckets.
 
-    The stream of a `[[collections]]` section keeps its own maximum age throughout.
+    Without the setting, a new stream on a NATS cluster gets three replicas. The test also checks
+    that a stream configured for one collection keeps its own maximum age during these changes.
     """
     file = tmp_path / "mnc.toml"
     section = 'match = "movies"\nnats_stream_name = "movies"\nnats_stream_max_age = "1h"'
@@ -173,7 +178,11 @@ def test_the_replicas_setting_applies_to_every_stream_and_bucket(deploy, start_o
 
 @pytest.mark.parametrize("version", [OLD_SERVERS[0], None])
 def test_a_size_limit_is_not_applied_until_the_stream_is_below_it(deploy, start_own_nats, version):
-    """An old NATS server would delete events to meet the limit; a new one would reject writes."""
+    """NATS_STREAM_MAX_BYTES is set to 1 MiB while the stream holds 2 MB, so mnc warns and waits.
+
+    If mnc applied the limit at once, older NATS versions would delete events to meet it, and newer
+    versions would reject writes.
+    """
     server = start_own_nats(version=version)
     deployment = deploy(nats_server=server, collections=["users"], make_stream=False)
     connector = deployment.start_ready()

@@ -197,6 +197,7 @@ async def test_a_rejected_login_is_explained_and_retried_until_it_succeeds(
 
 @pytest.mark.parametrize("make", _IN_A_FILE, ids=_name)
 async def test_a_renewed_secret_is_read_from_its_file(make, tmp_path, start_own_nats, connect):
+    """After NATS rejects a login, mnc rereads the credentials file, so no restart is needed."""
     old, new = make(tmp_path), make(tmp_path)
     server = start_own_nats(extra_config=new.server_config)
     path = tmp_path / "secret"
@@ -248,7 +249,10 @@ async def test_rotated_credentials_are_reread_from_the_url_file_config_file_or_n
 
 
 async def test_a_changed_server_url_is_reread_from_its_file(tmp_path, start_own_nats, connect):
-    """An invalid URL is reported without its password, and the session keeps retrying."""
+    """`mnc` rereads NATS_SERVER_URL_FILE when it reconnects, so a new URL needs no restart.
+
+    If the file holds an invalid URL, mnc reports that without the password, and keeps retrying.
+    """
     old = start_own_nats(extra_config=f"authorization {_USER_CONFIG}")
     path = tmp_path / "url"
     path.write_text(old.url)
@@ -278,7 +282,7 @@ async def test_an_expired_jwt_is_replaced_from_the_creds_file(tmp_path, start_ow
 
 
 async def test_publishing_resumes_after_a_revoked_login_is_restored(start_own_nats, connect):
-    """The revocation closes the NATS client permanently, so the session must create a new one."""
+    """The NATS client closes permanently when its login is revoked, so mnc creates a new one."""
     config = f"authorization {_USER_CONFIG}"
     server = start_own_nats(extra_config=config)
     connector = await connect(server.url, **_USER)
@@ -290,7 +294,10 @@ async def test_publishing_resumes_after_a_revoked_login_is_restored(start_own_na
 
 
 async def test_the_session_connects_if_one_of_two_servers_is_down(start_own_nats, connect):
-    """The credentials appear only in the dead server's URL, but apply to both servers."""
+    """NATS_SERVER_URL lists two servers, and mnc logs in to the one that is running.
+
+    The credentials appear only in the dead server's URL, but apply to both servers.
+    """
     dead = start_own_nats()
     dead.kill()
     live = start_own_nats(extra_config=f"authorization {_USER_CONFIG}")
@@ -412,7 +419,10 @@ async def test_a_denied_subject_is_named_in_the_error_and_works_once_it_is_permi
 
 
 async def test_a_session_can_be_cancelled_in_any_connection_state(start_own_nats):
-    """Sessions are cancelled at random times while their login is revoked and restored."""
+    """A session, which keeps mnc connected to NATS, must not hang or fail when it is cancelled.
+
+    Fifteen sessions are cancelled at random times while their login is revoked and restored.
+    """
     config = f"authorization {_USER_CONFIG}"
     server = start_own_nats(extra_config=config)
     rng = random.Random(4)

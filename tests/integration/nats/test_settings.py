@@ -94,6 +94,7 @@ def test_mnc_logs_in_with_a_nats_cli_context(assert_publishes, tmp_path):
 
 @pytest.mark.setting("NATS_REQUIRE_FENCING")
 def test_a_server_without_atomic_batches_is_rejected_if_fencing_is_required(deploy, start_own_nats):
+    """NATS 2.11 has no atomic batches, so with NATS_REQUIRE_FENCING, mnc doesn't become ready."""
     deployment = deploy(nats_server=start_own_nats(version="2.11.11"), NATS_REQUIRE_FENCING="true")
     deployment.start().wait_not_ready("atomic batches", timeout_s=30)
 
@@ -120,6 +121,11 @@ def test_an_acknowledgement_later_than_the_ack_timeout_causes_a_retry(deploy, li
     "PUBLISH_MAX_INFLIGHT_BATCHES", "PUBLISH_MAX_INFLIGHT_BYTES", "SHUTDOWN_TIMEOUT_S"
 )
 def test_inflight_limits_and_the_shutdown_timeout_hold_while_nats_sends_no_acks(deploy, link):
+    """A proxy withholds all replies from NATS while 10 MB of documents are inserted.
+
+    mnc sends at most one batch and buffers at most 2 MiB, following the PUBLISH_MAX_INFLIGHT_*
+    settings. At shutdown, it stops waiting for acknowledgements after SHUTDOWN_TIMEOUT_S.
+    """
     deployment = deploy(
         NATS_SERVER_URL=nats_url(link.port),
         NATS_ACK_TIMEOUT_S="60",

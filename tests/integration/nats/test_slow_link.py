@@ -69,7 +69,11 @@ async def test_a_large_message_is_published_and_read_over_a_slow_link_without_re
 
 
 async def test_a_stream_follower_requests_small_batches_on_a_slow_link(nursery, start_own_nats):
-    """The server disconnects a client that doesn't take its messages within `write_deadline`."""
+    """`StreamFollower`, which reads the stream for `mnc tail`, adapts to a 2 Mbit/s connection.
+
+    A large batch would take longer than the server's `write_deadline`, and NATS would disconnect
+    the client as a slow consumer.
+    """
     server = start_own_nats(extra_config='write_deadline: "2s"')
     create_stream(server.url, "cs")
     for _ in range(80):

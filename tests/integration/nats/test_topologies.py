@@ -7,7 +7,10 @@ from tests.support.nats_cluster import NODES, NatsCluster
 
 
 def test_an_old_leaf_node_does_not_disable_atomic_batches(deploy, start_own_nats):
-    """The leaf runs NATS 2.11, but its JetStream is separate and can never hold mnc's stream."""
+    """A leaf node on NATS 2.11, which lacks atomic batches, is attached to a newer NATS cluster.
+
+    The leaf's JetStream is separate and can never hold mnc's stream, so mnc ignores its version.
+    """
 
     def start(*, extra_config, version):
         more = 'leafnodes { listen: "127.0.0.1:-1" }'
@@ -27,7 +30,11 @@ def test_an_old_leaf_node_does_not_disable_atomic_batches(deploy, start_own_nats
 
 
 def test_republishing_into_a_second_stream_is_reported(deploy, start_own_nats):
-    """The second stream rejects every republished event, and nats-server reports no error."""
+    """`mnc` warns if its stream's `republish` option forwards events to another stream's subjects.
+
+    Republished events keep their atomic batch and fence headers, so the other stream rejects them
+    all, and nats-server reports no error.
+    """
     deployment = deploy(nats_server=start_own_nats())
     url, stream = deployment.nats_url, deployment.stream
     change_stream(

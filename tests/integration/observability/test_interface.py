@@ -9,7 +9,10 @@ from tests.interface.record import assert_compatible
 def test_no_field_of_the_recorded_public_interface_is_removed_or_changes_type(
     deploy, start_own_nats, tmp_path
 ):
-    """An incompatible change to mnc's output would break scripts, dashboards and alerts."""
+    """A running connector's output is compared with the record in `tests/interface/interface.txt`.
+
+    An incompatible change would break users' scripts, dashboards and alerts.
+    """
     scenario = observed.Scenario(
         deploy(nats_server=start_own_nats(), **observed.DEPLOYMENT), tmp_path
     )

@@ -64,7 +64,11 @@ def test_a_denied_publish_is_reported_without_document_values(
 
 
 def test_the_web_ui_leaks_no_document_values_after_the_subject_template_changes(deploy):
-    """Old subjects have document values where the new template has collection and operation."""
+    """The web UI takes an event's collection and operation from its subject, and hides the rest.
+
+    An event published under an earlier NATS_SUBJECT may have a document id or a field value at
+    those places in the subject. The web UI must not display such a value by mistake.
+    """
     deployment = deploy(collections=["users"], make_stream=False, MONGO_WATCH_OPERATIONS="insert")
     for number, template in enumerate(
         ["{stream}.{field:tenant}.{id}.{collection}", "{stream}.{collection}.{id}.{operation}"]
@@ -143,7 +147,11 @@ def test_a_hostile_collection_name_is_escaped_for_terminals_and_shells(deploy, t
 
 
 def test_resume_tokens_leak_no_excluded_value_from_an_index_or_validator_definition(deploy):
-    """No message or checkpoint contains the value, and restarts still cause no duplicates."""
+    """The resume token of an index or validator change can embed values from its definition.
+
+    Here the definitions contain a value of `ssn`, which MONGO_EXCLUDE_FIELDS hides. No message or
+    checkpoint may contain that value, and restarts must still cause no duplicates.
+    """
     operations = ["createIndexes", "modify", "dropIndexes", "insert"]
     deployment = deploy(
         MONGO_EXCLUDE_FIELDS="ssn",
@@ -175,7 +183,11 @@ def test_resume_tokens_leak_no_excluded_value_from_an_index_or_validator_definit
 
 
 def test_an_unqueryable_excluded_field_does_not_suppress_warnings_about_other_fields(deploy):
-    """MongoDB rejects a query for `cards.$number`, but the misspelt `snn` is still reported."""
+    """To catch typos, `mnc check` and `mnc preview` query for each field in MONGO_EXCLUDE_FIELDS.
+
+    MongoDB rejects the query for `cards.$number`. The commands must still warn that no document has
+    `snn`, a typo for `ssn`.
+    """
     deployment = deploy(MONGO_EXCLUDE_FIELDS="cards.$number,cards.$[].number,snn")
     deployment.db.users.insert_one({"_id": 1, "cards": [{"number": CANARY}], "ssn": 1})
     for command in ("check", "preview"):

@@ -8,7 +8,10 @@ _LANE = {"lane", "capture", "publish", "checkpoint"}
 
 
 def test_no_document_or_resume_token_is_logged(deploy):
-    """The test provokes failures at debug level. Each line about a collection must name it."""
+    """Even at debug level, a dead letter and failing checkpoint writes leak no data into the log.
+
+    The test also checks that every log line about a lane names the lane's collection.
+    """
     deployment = deploy(NATS_OVERSIZE="deadletter", LOG_LEVEL="debug", CHECKPOINT_INTERVAL_S="0.1")
     connector = deployment.start_ready()
     users = deployment.db["users"]

@@ -33,7 +33,11 @@ def chat():
 
 @pytest.mark.short_timers("notices", "retries")
 def test_a_cluster_publishes_each_operator_notice_only_once(deploy, start_own_nats, tmp_path, chat):
-    """A stalled collection fails over to another instance, which doesn't repeat the notice."""
+    """Notices are messages on NATS that alert operators, for example that a collection has stopped.
+
+    A full stream stops a collection, and its owner is then killed. The new owner hits the same
+    error, but must not publish the notice again.
+    """
     server = start_own_nats()
     settings = {"NATS_NOTICES": "true", "NATS_STREAM_NAME": "cs"}
     deployment = deploy(nats_server=server, make_stream=False, **settings)

@@ -202,7 +202,10 @@ def test_collections_with_problems_are_listed_first(open_tab):
 
 @pytest.mark.parametrize("state", ["is stopped", "failed, next try in 0.4 s"])
 def test_changes_lost_from_the_oplog_are_not_described_as_recoverable(open_tab, state):
-    """The summary must not promise recovery, whether the collection is stopped or retrying."""
+    """If a collection's position has left the oplog window, the web UI says that events are lost.
+
+    The health summary must not promise recovery, whether the collection is stopped or retrying.
+    """
     with serving(FakeProbes(lanes=[stuck("shop.orders", LOST, state)])) as url:
         tab = open_tab(url)
         tab.sees("the events since then are lost", within="#health")

@@ -25,7 +25,10 @@ def _markers_after_a_restart(deployment, **changed):
 def test_a_restart_rewrites_markers_of_idle_and_paused_collections_only_if_settings_changed(
     deploy, tmp_path
 ):
-    """Consumers read the subject layout and payload format from a collection's position marker."""
+    """A marker also records the subject layout and the payload format, which consumers read.
+
+    After those settings change, mnc must update the marker even if there is no event to publish.
+    """
     deployment = deploy(collections=["quiet", "paused"])
     connector = deployment.start_ready()
     for name in deployment.collections:

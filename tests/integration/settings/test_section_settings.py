@@ -152,7 +152,10 @@ _ROWS = {
 
 @pytest.mark.sample
 def test_every_per_collection_setting_has_a_test_case():
-    """Without a case in `_ROWS`, code that ignores a per-collection value would go unnoticed."""
+    """Each setting allowed in a `[[collections]]` config section must be in this file's `_ROWS`.
+
+    That table drives the test that a section's value takes effect, so no new setting goes untested.
+    """
     assert _ROWS.keys() == Section.model_fields.keys() - {"match"}
     assert all(row.inside != row.outside for row in _ROWS.values())
 

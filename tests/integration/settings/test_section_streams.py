@@ -125,7 +125,11 @@ def test_the_deletion_of_a_per_collection_stream_is_reported(split):
 def test_an_unavailable_stream_does_not_use_up_the_inflight_limit_of_another_stream(
     deploy, start_own_nats, tmp_path
 ):
-    """Only one batch may be in flight, and the only NATS server of one stream is frozen."""
+    """PUBLISH_MAX_INFLIGHT_BATCHES, which is 1 here, applies to each stream separately.
+
+    One stream's NATS server is frozen, so its batch stays unacknowledged. A collection that
+    publishes to another stream must not wait for that batch.
+    """
     cluster = NatsCluster(start_own_nats)
     path = tmp_path / "mnc.toml"
     path.write_text('[[collections]]\nmatch = "payments"\nnats_stream_name = "own"\n')

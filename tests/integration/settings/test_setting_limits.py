@@ -126,7 +126,10 @@ def test_snapshots_work_with_unusual_collection_names(deploy, start_own_nats):
 def test_a_stream_named_mnc_does_not_capture_raft_messages(
     deploy, start_own_nats, tmp_path, tokens
 ):
-    """Raft's subjects also start with `mnc.`. The cluster and node names are very long, too."""
+    """Raft's subjects start with `mnc.`, as do the event subjects of a stream named `mnc`.
+
+    The stream must not store Raft's traffic. The test also uses very long cluster and node names.
+    """
     server = start_own_nats()
     deployment = deploy(
         nats_server=server,

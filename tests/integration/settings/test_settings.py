@@ -33,6 +33,7 @@ _LISTENING = "0A"
 )
 @pytest.mark.sample
 def test_the_selected_changes_arrive_on_the_configured_subjects(deploy):
+    """Changes are filtered by collection, operation and pipeline, and follow NATS_SUBJECT."""
     deployment = deploy(
         MONGO_WATCH_COLLECTIONS="u*,!unwanted",
         MONGO_WATCH_OPERATIONS="insert,drop",
@@ -58,7 +59,8 @@ def test_the_selected_changes_arrive_on_the_configured_subjects(deploy):
     "NATS_CLOUDEVENTS",
 )
 @pytest.mark.sample
-def test_an_event_follows_the_pre_image_masking_and_cloudevents_settings(deploy):
+def test_an_update_event_has_a_masked_pre_image_and_cloudevents_headers_if_configured(deploy):
+    """In the pre-image, `ssn` is removed, `email` is hashed and `phone` is redacted."""
     deployment = deploy(
         MONGO_FULL_DOCUMENT="off",
         MONGO_FULL_DOCUMENT_BEFORE_CHANGE="required",
@@ -86,6 +88,7 @@ def test_an_event_follows_the_pre_image_masking_and_cloudevents_settings(deploy)
 )
 @pytest.mark.sample
 def test_a_throttled_snapshot_fills_a_bucket_with_documents(deploy):
+    """A snapshot limited to 10 documents per second copies all 30 into a NATS key-value bucket."""
     deployment = deploy(
         collections=["users"],
         MONGO_SNAPSHOT="when_needed",
@@ -106,7 +109,11 @@ def test_a_throttled_snapshot_fills_a_bucket_with_documents(deploy):
 @pytest.mark.setting("NATS_OVERSIZE", "PUBLISH_ON_POISON")
 @pytest.mark.sample
 def test_oversized_and_poison_events_follow_their_configured_policies(deploy):
-    """An oversized event becomes a dead letter; one without a document stops its collection."""
+    """With `NATS_OVERSIZE=deadletter`, an event that is too large becomes a dead letter.
+
+    A poison event is one that can't be encoded, here because the pipeline removed the document that
+    should be its payload. With `PUBLISH_ON_POISON=stop`, that event stops its collection.
+    """
     is_movie = {"$eq": ["$ns.coll", "movies"]}
     pipeline = [{"$set": {"fullDocument": {"$cond": [is_movie, "$$REMOVE", "$fullDocument"]}}}]
     deployment = deploy(
@@ -143,6 +150,10 @@ def test_checkpoints_use_the_configured_collection_and_interval(deploy):
 
 @pytest.mark.setting("HTTP_ADMIN_TOKEN", "HTTP_SHOW_DOCUMENTS", "NATS_NOTICES")
 def test_operators_can_sign_in_see_documents_and_get_notices(deploy):
+    """HTTP_ADMIN_TOKEN enables the web UI's sign-in, and HTTP_SHOW_DOCUMENTS shows payloads there.
+
+    NATS_NOTICES makes mnc create the stream for notices, which are its alerts to operators.
+    """
     deployment = deploy(HTTP_ADMIN_TOKEN=_SECRET, HTTP_SHOW_DOCUMENTS="true", NATS_NOTICES="true")
     connector = deployment.start_ready()
     deployment.db["users"].insert_one({"_id": "ada", "city": "Paris"})
@@ -182,6 +193,8 @@ def test_reduced_metrics_export_totals_instead_of_a_series_per_healthy_collectio
 
 @pytest.mark.setting("HTTP_HOST", "HTTP_PORT", "LOG_FORMAT", "LOG_LEVEL")
 def test_the_process_listens_and_logs_as_configured(deploy):
+    """`mnc serve` applies HTTP_HOST, HTTP_PORT, LOG_FORMAT and LOG_LEVEL."""
+
     def listening():
         sockets = [line.split() for line in Path("/proc/net/tcp").read_text().splitlines()]
         return {address for _, address, _, state, *_ in sockets if state == _LISTENING}

@@ -10,10 +10,10 @@ from tests.support.sinks import SINK
 
 
 def test_the_version_option_prints_the_version_of_the_code_that_is_running(tmp_path):
-    """Operators use `--version` to confirm a rollout, so it must not report another copy.
+    """Operators confirm a rollout with `mnc-postgres --version`, so it must name the running code.
 
-    The test puts an installed package and a checkout of another version on the path, in both
-    orders.
+    The test puts an installed package and a source checkout with different versions on PYTHONPATH,
+    in both orders. The version of the first entry must be printed.
     """
     site, checkout = tmp_path / "site", copy_clients(tmp_path) / "clients" / "python"
     project = checkout / "pyproject.toml"
@@ -27,6 +27,6 @@ def test_the_version_option_prints_the_version_of_the_code_that_is_running(tmp_p
 
 
 def test_option_abbreviations_from_earlier_versions_still_work():
-    """Scripts may use `--ver` and `--st`, which newer options would have made ambiguous."""
+    """Scripts may pass `--ver` or `--st` to `mnc-postgres`, which newer options also match."""
     options = parse(["users", "--ver", "--st", "other"], {})
     assert (options.verify, options.stream) == (True, "other")

@@ -108,6 +108,10 @@ def _connect_sink(env, server):
 def test_mnc_and_the_sink_interpret_the_nats_connection_settings_in_the_same_way(
     server, tmp_path, monkeypatch, connect, row
 ):
+    """The connector and the Postgres sink get the same NATS_* variables and NATS CLI context.
+
+    Both must connect in the same way, or both must reject the settings.
+    """
     variables, context, expected = _TABLE[row]
     monkeypatch.setenv("SSL_CERT_FILE", str(server["ca"]))
     env = {name: value.format(**server) for name, value in variables.items()}

@@ -42,9 +42,11 @@ def _is_stuck(world, table):
 def test_the_monitoring_query_detects_a_paused_collection_a_dead_sink_and_a_dead_connector(
     make_world,
 ):
-    """A collection that is merely idle must not be reported as stale.
+    """The Postgres sink records up to which time each table is current, for monitoring by SQL.
 
-    The stream's short maximum age makes an idle table's freshness advance every four seconds.
+    That time must stop advancing in each of the three cases, but not for a collection that is
+    merely idle. The test shortens the stream's maximum age, which makes mnc report on idle
+    collections every four seconds.
     """
     world = make_world(
         collections=["users", "movies", "orders"], NATS_STREAM_MAX_AGE="20s", make_stream=False
@@ -81,7 +83,11 @@ def cluster(tmp_path_factory):
 
 @pytest.mark.own_topology
 def test_a_table_reported_as_up_to_date_has_the_changes_from_every_shard(cluster, make_world):
-    """The table's freshness advances even while its collection and one of the shards are idle."""
+    """The Postgres sink records up to which time in MongoDB a table is current.
+
+    Once that time has passed 500 inserts into a sharded collection, the table must have all 500
+    rows. The time must advance even while the collection and one of the shards are idle.
+    """
     world = make_world(
         mongod=cluster,
         collections=["users", "orders"],
@@ -97,7 +103,11 @@ def test_a_table_reported_as_up_to_date_has_the_changes_from_every_shard(cluster
 
 
 def test_a_table_is_not_reported_as_up_to_date_while_its_collection_has_a_dead_letter(make_world):
-    """The table lacks the dead-lettered change, which the sink can't see from the events."""
+    """A change that became a dead letter never reaches the Postgres sink's table.
+
+    The sink still applies later changes, but the time up to which it reports the table as current
+    must not advance.
+    """
     world = make_world(collections=["users", "orders"], NATS_OVERSIZE="deadletter")
     connector = world.deployment.start_ready()
     world.sink("users", "orders")
@@ -116,7 +126,11 @@ def test_a_table_is_not_reported_as_up_to_date_while_its_collection_has_a_dead_l
 def test_a_missing_permission_for_the_freshness_subject_only_makes_freshness_unknown(
     make_world, start_own_nats
 ):
-    """NATS users that were set up for an earlier version of mnc lack that permission."""
+    """On `cs_freshness`, mnc announces up to which time in MongoDB the stream is current.
+
+    A NATS user set up for an earlier version may not use that subject. mnc and the Postgres sink
+    stay ready, and the sink leaves the time (`source_until`) null.
+    """
     deny = '{deny: "cs_freshness"}'
     user = f"{{user: old, password: x, permissions: {{publish: {deny}, subscribe: {deny}}}}}"
     nats = start_own_nats(extra_config=f"no_auth_user: old\nauthorization {{users: [{user}]}}")
@@ -150,10 +164,11 @@ def test_a_missing_permission_for_the_freshness_subject_only_makes_freshness_unk
 def test_a_tables_freshness_time_advances_only_after_it_has_applied_all_earlier_changes(
     position, complete, expected_s
 ):
-    """The connector announces the sequence number that covers all changes before a given time.
+    """A Postgres table's freshness time is the time in MongoDB up to which the table is current.
 
-    That time applies to a table that is complete and has reached that number in the same stream,
-    however long its backlog is.
+    mnc announces, for example, "all changes before 12:00 are in the stream up to message 10". The
+    sink adopts 12:00 only once it has applied message 10 of that same stream, and only if the table
+    lacks no documents. This holds even with 500 announcements waiting.
     """
     claims = Claims()
     for second in range(1, 501):
@@ -163,7 +178,11 @@ def test_a_tables_freshness_time_advances_only_after_it_has_applied_all_earlier_
 
 
 def test_a_freshness_time_received_during_a_reload_applies_when_the_reload_finishes():
-    """A table is incomplete while it is reloaded after `$out`, so the sink defers the update."""
+    """A Postgres table's freshness time is the time in MongoDB up to which the table is current.
+
+    If mnc announces such a time while a snapshot is reloading the table, as after `$out`, the table
+    still lacks documents. The sink must remember the time and record it after the reload.
+    """
     claims, before = Claims(), datetime.fromtimestamp(1, UTC)
     claims.add(Claim(1, 10, before))
     claims.advance(Progress("11@1", complete=False))

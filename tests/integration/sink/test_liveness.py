@@ -32,6 +32,8 @@ async def _fetch(url, statement, *values, settings=None):
 
 
 def test_a_statement_that_waits_for_a_lock_is_not_mistaken_for_a_dead_connection(postgres):
+    """The Postgres sink closes silent connections, but not while their statement is running."""
+
     async def wait_for_lock():
         async with await connect(postgres.tenant_url()) as holder:
             await holder.execute("select pg_advisory_lock(91)")
@@ -44,11 +46,17 @@ def test_a_statement_that_waits_for_a_lock_is_not_mistaken_for_a_dead_connection
 
 
 def test_a_slow_statement_finishes_behind_a_pooler_in_transaction_mode(postgres):
+    """Behind PgBouncer, the Postgres sink must not take a slow reply for a dead connection."""
     with postgres.pooler("pool_mode = transaction") as url:
         assert asyncio.run(_fetch(url, "select 1 from pg_sleep(2)")) == [(1,)]
 
 
 def test_a_slow_statement_finishes_if_the_liveness_check_cannot_open_a_second_connection(postgres):
+    """When a reply is late, the Postgres sink checks on its statement through a second connection.
+
+    Here the role is limited to one connection. The failed check must not abort the statement at
+    once.
+    """
     role = f"lone_{uuid4().hex}"
     postgres.query(f"create role {role} login password 'secret' connection limit 1")
     url = postgres.url(f"{role}:secret")
@@ -56,6 +64,10 @@ def test_a_slow_statement_finishes_if_the_liveness_check_cannot_open_a_second_co
 
 
 def test_a_large_statement_and_its_result_eventually_get_through_a_slow_proxy(postgres):
+    """To the Postgres sink, a slow transfer through a proxy can look like a dead connection.
+
+    The sink waits twice as long after each connection that it abandons, so a retry succeeds.
+    """
     text = "x" * 200_000
 
     async def attempts(url):
@@ -70,6 +82,11 @@ def test_a_large_statement_and_its_result_eventually_get_through_a_slow_proxy(po
 
 
 def test_a_dead_postgres_connection_is_reported_with_its_port_and_its_locks_are_released(postgres):
+    """A proxy silently drops the traffic of a connection on which the Postgres sink takes a lock.
+
+    The sink raises an error with the port, and ends the orphaned session to free the lock.
+    """
+
     async def lock_and_wait(gateway):
         async with await connect(_through(gateway, postgres)) as connection:
             gateway.forget_next(lambda _: True)
@@ -85,6 +102,10 @@ def test_a_dead_postgres_connection_is_reported_with_its_port_and_its_locks_are_
 def test_the_nats_connection_stays_open_while_a_large_message_delays_the_ping_replies(
     nats_server, monkeypatch
 ):
+    """On a slow network, replies to the Postgres sink's pings queue up behind a large message.
+
+    Data is still arriving, so the sink must not treat the connection as dead.
+    """
     monkeypatch.setattr(nats_connection, "_PING_S", 1)
 
     async def receive(link):

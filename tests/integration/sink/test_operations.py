@@ -60,9 +60,11 @@ def test_a_problem_with_one_table_does_not_stop_the_other_tables(make_world):
 
 
 def test_an_idle_table_is_refilled_after_a_truncate_and_fails_over_from_a_frozen_sink(make_world):
-    """The standby sink takes over even though the frozen sink's host answers TCP keepalives.
+    """The Postgres sink recovers from two faults even though no new events arrive.
 
-    The table's `current_until` timestamp stops advancing until then.
+    First, someone truncates the table, and the sink refills it. Then the sink is frozen with
+    SIGSTOP, which leaves its TCP connection alive, and a standby sink takes over. The table's
+    monitoring timestamp, `current_until`, advances again only after that takeover.
     """
     world = make_world()
     world.users.insert_many({"_id": number} for number in range(3))
@@ -91,9 +93,10 @@ def test_an_idle_table_is_refilled_after_a_truncate_and_fails_over_from_a_frozen
 def test_an_older_sink_release_and_the_current_version_can_take_over_each_others_table(
     make_world, commit
 ):
-    """Each sink waits for the other to exit, and then resumes from the saved position.
+    """In an upgrade or a rollback, two versions of the Postgres sink are started for one table.
 
-    A sink that writes to another schema doesn't have to wait.
+    The second waits for the first to exit, and then resumes from the saved position. A sink that
+    writes to another schema doesn't have to wait.
     """
     world = make_world()
     world.users.insert_one({"_id": 0})
@@ -119,10 +122,10 @@ def test_an_older_sink_release_and_the_current_version_can_take_over_each_others
 def test_an_older_sink_release_and_the_current_version_finish_each_others_snapshots(
     make_world, commit
 ):
-    """A row lock stalls one sink during a snapshot. That sink is killed, and the next resumes.
+    """The Postgres sink is killed halfway through a snapshot, and another version takes over.
 
-    The current version lists unchanged rows instead of rewriting them, and older releases don't
-    know that list.
+    Older versions rewrite every row, and then delete the rows that the snapshot didn't write. The
+    current version skips unchanged rows, and an older successor must not delete those.
     """
     world, old_env = make_world(), released_version(commit)
     world.users.insert_many({"_id": number} for number in range(2500))
@@ -148,9 +151,10 @@ def test_an_older_sink_release_and_the_current_version_finish_each_others_snapsh
 
 
 def test_a_sink_works_within_the_limits_of_a_hosted_database(make_world, tmp_path):
-    """The database has a statement timeout, a one-connection limit and a logical publication.
+    """Postgres has a statement timeout, a one-connection limit and a logical publication.
 
-    A slow trigger simulates deleting from a large table.
+    The sink must still fill a table, and empty it when the collection is dropped. A slow trigger
+    makes that delete exceed the timeout, as it would on a large table.
     """
     world = make_world()
     world.users.insert_many({"_id": number} for number in range(3))
@@ -175,7 +179,10 @@ def test_a_sink_works_within_the_limits_of_a_hosted_database(make_world, tmp_pat
 
 
 def test_verify_fails_if_it_can_compare_no_rows(make_world):
-    """With `--every-row`, the command fails unless the stream has an event for every row."""
+    """`mnc-postgres --verify` compares rows with their events, so an empty stream proves nothing.
+
+    One comparable row is enough to pass, except with `--every-row`, which needs an event for each.
+    """
     world = make_world()
     world.users.insert_many({"_id": number} for number in range(3))
     world.deployment.start_ready()
@@ -191,7 +198,11 @@ def test_verify_fails_if_it_can_compare_no_rows(make_world):
 
 
 def test_verify_reports_a_change_that_postgres_rejects_only_if_the_rejection_persists(make_world):
-    """With a foreign key between two tables, brief rejections are normal."""
+    """The Postgres sink retries changes that violate a constraint, and `--verify` waits for that.
+
+    Brief rejections are normal, for example when a row arrives before the row that its foreign key
+    refers to.
+    """
     world = make_world()
     world.deployment.start_ready()
     world.sink("users").wait_for("the table is complete")
@@ -212,7 +223,10 @@ def test_verify_reports_a_change_that_postgres_rejects_only_if_the_rejection_per
 
 @pytest.mark.short_timers("releases")
 def test_a_sink_with_a_glob_follows_collections_as_they_are_created_and_dropped(make_world):
-    """The sink also empties the table of a collection that was dropped while it was down."""
+    """The Postgres sink creates a table for each new collection that matches its glob.
+
+    If a collection is dropped while the sink is down, the sink empties its table after restarting.
+    """
     world = make_world(MONGO_WATCH_COLLECTIONS="*")
     deployment, long_name = world.deployment, "x" * 70
     for name in "users", "audit_1", "gone", "a.b", f"{deployment.database}_2Ea_2Eb", long_name:
@@ -249,7 +263,11 @@ def test_a_sink_with_a_glob_follows_collections_as_they_are_created_and_dropped(
 
 @pytest.mark.short_timers("releases")
 def test_a_table_name_conflict_affects_only_that_collection_and_ends_when_it_is_dropped(make_world):
-    """The other tables still get their views and their warnings about cascading foreign keys."""
+    """The Postgres sink can't replicate `movies`, because an unrelated table already has that name.
+
+    The sink still checks the foreign keys of `users`, and `--view` still generates its view. The
+    sink becomes ready once the collection `movies` is dropped in MongoDB.
+    """
     world = make_world(MONGO_WATCH_COLLECTIONS="*")
     world.query(
         "create table movies (title text primary key);"
@@ -275,7 +293,10 @@ def test_a_table_name_conflict_affects_only_that_collection_and_ends_when_it_is_
 def test_a_nats_creds_file_may_have_a_bom_utf_16_crlf_or_trailing_spaces(
     start_own_nats, start_process, tmp_path, encoding, newline
 ):
-    """The expected error about a missing stream proves that the login has succeeded."""
+    """The Postgres sink logs in to NATS with a creds file that an editor has reformatted.
+
+    The server has no stream, so an error about the missing stream proves that the login succeeded.
+    """
     operator, path = Operator(), tmp_path / "user.creds"
     nats = start_own_nats(extra_config=operator.server_config())
     env = {"NATS_SERVER_URL": nats.url, "NATS_CREDS_FILE": str(path)}
@@ -286,9 +307,10 @@ def test_a_nats_creds_file_may_have_a_bom_utf_16_crlf_or_trailing_spaces(
 
 
 def test_the_complete_column_is_null_while_an_error_stops_replication_to_a_table(make_world):
-    """An alert may read only that column of the progress table, so it must not stay true.
+    """Alerts read `users_progress.complete` to learn whether the Postgres table has all documents.
 
-    The metric `table_complete` stays 1, because it only shows whether a snapshot is needed.
+    The value must not stay true while a revoked privilege blocks the sink's writes. The metric
+    `table_complete` stays 1, because it only shows whether a snapshot is needed.
     """
     world = make_world()
     world.deployment.start_ready()
@@ -306,9 +328,10 @@ def test_the_complete_column_is_null_while_an_error_stops_replication_to_a_table
 
 
 def test_a_sink_refuses_to_use_a_table_that_belongs_to_another_collection(make_world):
-    """The table is protected whether or not its own sink is running.
+    """`mnc-postgres movies --table=users` exits instead of overwriting the rows of `users`.
 
-    A collection of the same name in another database is rejected too.
+    The table is protected whether or not its own sink is running. A collection `users` from another
+    database is rejected too.
     """
     world, other = make_world(), make_world()
     world.users.insert_one({"_id": 1})
@@ -336,9 +359,11 @@ def test_a_sink_refuses_to_use_a_table_that_belongs_to_another_collection(make_w
 def test_a_sink_uses_the_saved_position_to_detect_that_a_table_belongs_to_another_collection(
     make_world,
 ):
-    """Older releases didn't record which collection a table belongs to.
+    """Older versions of the Postgres sink didn't record which collection a table replicates.
 
-    The wrong collection is rejected whether its last event is older or newer than the position.
+    They did save the stream position of the last applied event, from which the sink can infer the
+    collection. A sink for any other collection exits, whether that collection's last event comes
+    before or after the position.
     """
     world = make_world(collections=["users", "movies", "orders"])
     world.deployment.start_ready()

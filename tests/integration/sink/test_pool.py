@@ -24,9 +24,10 @@ def _short_idle_timeouts(monkeypatch):
 @pytest.mark.usefixtures("_short_idle_timeouts")
 @pytest.mark.parametrize("last_statement", ["select", "begin"])
 def test_a_frozen_sink_loses_its_lock_within_and_between_transactions(postgres, last_statement):
-    """Postgres has separate timeouts for a session that is idle inside or outside a transaction.
+    """Postgres must end a frozen sink's session, so that a standby sink can lock the table.
 
-    The sink has to set both.
+    Postgres has separate timeouts for a session that is idle inside or outside a transaction, and
+    the sink has to set both.
     """
     key = LockKey("public", uuid4().hex, "users")
 
@@ -71,7 +72,11 @@ def test_a_running_sink_can_unlock_a_table_so_that_a_standby_can_lock_it(postgre
 
 
 def test_a_standby_holds_no_lock_while_an_older_sink_version_owns_the_table(postgres):
-    """Locking a table takes two advisory locks. Keeping the first would block other standbys."""
+    """A Postgres sink needs two advisory locks per table: its own, and the one of older versions.
+
+    If an older sink holds the second lock, a standby must release the first one again. Otherwise it
+    would block other standbys from taking over.
+    """
     key = LockKey("public", uuid4().hex, uuid4().hex)
 
     async def take_over(earlier):
@@ -120,9 +125,10 @@ def test_the_sink_skips_read_only_servers_in_a_postgres_url_with_several_hosts(p
 def test_the_sink_refuses_to_write_through_a_transaction_pooler_and_changes_no_session(
     postgres, rotates
 ):
-    """The application shares the pooled sessions, so their settings must stay unchanged.
+    """Behind PgBouncer in transaction mode, the Postgres sink shares sessions with other clients.
 
-    Read-only connections, as for `--view` and `--verify`, do work through such a pooler.
+    Writing needs session-level locks and timeouts, so the sink fails without changing any session's
+    settings. Read-only connections, as for `--view` and `--verify`, do work.
     """
     changed = (
         "select name from pg_settings where source = 'session' and name ~ 'timeout'"
@@ -144,6 +150,10 @@ def test_the_sink_refuses_to_write_through_a_transaction_pooler_and_changes_no_s
 
 @pytest.mark.parametrize("size", [1, 5])
 def test_a_pooler_in_session_mode_works(postgres, size):
-    """The sink connects even if the pooler has no spare session for detecting the pool mode."""
+    """The Postgres sink can connect for writing through PgBouncer in session mode.
+
+    The sink opens a second connection to detect the pooler's mode, but must also work if the pool
+    has only one session.
+    """
     with postgres.pooler(f"pool_mode = session\ndefault_pool_size = {size}") as url:
         assert asyncio.run(_as_writer(url, "show lock_timeout")) == [("2s",)]

@@ -40,9 +40,10 @@ def _replace(world, edition, target="users"):
 
 @pytest.mark.parametrize("user", ["owner", "guest"])
 def test_readers_see_the_old_rows_until_a_replaced_collection_is_fully_loaded(make_world, user):
-    """The old rows stay even if the sink restarts during the load.
+    """After `$out` or a rename replaces a collection, a snapshot delivers the new documents.
 
-    In the `guest` case, the sink's role may only read and write the data and progress tables.
+    Queries on the Postgres table return the old rows until that snapshot ends, even if the sink
+    restarts meanwhile. The test also runs with a role that doesn't own the sink's tables.
     """
     (world, sink), env = _start(make_world), {}
     world.query("create unique index on users ((document ->> 'sku'))")
@@ -72,6 +73,11 @@ def test_readers_see_the_old_rows_until_a_replaced_collection_is_fully_loaded(ma
 def test_changes_are_still_applied_if_no_snapshot_follows_the_replacement_of_a_collection(
     make_world,
 ):
+    """When `$out` replaces a collection, the Postgres sink expects a snapshot to follow.
+
+    With `MONGO_SNAPSHOT=initial`, mnc sends none. The sink must apply later changes instead of
+    waiting forever, and marks the table as incomplete.
+    """
     world, _ = _start(make_world)
     with _serving(world, MONGO_SNAPSHOT="initial"):
         _replace(world, 1)
@@ -82,7 +88,11 @@ def test_changes_are_still_applied_if_no_snapshot_follows_the_replacement_of_a_c
 
 
 def test_older_sink_releases_finish_loading_a_replaced_collection_after_a_downgrade(make_world):
-    """After the next upgrade, the sink discards the documents left in its staging table."""
+    """The Postgres sink is downgraded while it reloads a collection that `$out` has replaced.
+
+    The current version collects the new documents in a staging table. The older version must finish
+    the load without that table, and the next upgrade discards the leftover documents.
+    """
     world, sink = _start(make_world)
     for edition, commit in enumerate(RELEASES, 1):
         with _serving(world, **_SLOWLY):

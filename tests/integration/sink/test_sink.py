@@ -27,7 +27,10 @@ _ROOT = Path(__file__).parents[3]
 
 
 def test_the_sink_replicates_several_collections_whose_subjects_have_no_document_id(make_world):
-    """Similar ids, such as 42 and "42", stay separate rows, even after a standby takes over."""
+    """NATS_SUBJECT has no `{id}`, so the Postgres sink can't take row keys from the subjects.
+
+    Similar ids, such as 42 and "42", stay separate rows, even after a standby sink takes over.
+    """
     world = make_world(NATS_SUBJECT="{stream}.{operation}.{collection}.all")
     object_id = ObjectId()
     world.users.insert_many({"_id": each} for each in (42, "42", object_id, str(object_id)))
@@ -49,7 +52,10 @@ def test_the_sink_replicates_several_collections_whose_subjects_have_no_document
 
 @pytest.mark.sample
 def test_documents_that_jsonb_rejects_are_kept(make_world):
-    """One such document would otherwise stop the whole table."""
+    """Postgres' `jsonb` can't hold U+0000, or characters outside the database's encoding.
+
+    The sink stores such a document as text in the column `original`, so replication continues.
+    """
     world = make_world(encoding="LATIN1")
     texts = {1: "a\0b", 2: "\\u0000", 3: "\\\0", 4: "é€😀", 5: "é", 6: "€\0"}
     world.users.insert_many({"_id": key, "text": text} for key, text in texts.items())
@@ -104,7 +110,11 @@ def test_the_sink_exits_and_names_the_mnc_settings_that_it_requires(make_world):
 
 
 def test_missing_events_mark_a_table_as_incomplete_until_the_next_snapshot(make_world):
-    """The test covers documents that predate the stream, and events removed before being read."""
+    """The Postgres sink reports when its table may lack changes, and a snapshot repairs the table.
+
+    The test covers documents written before mnc first started, and events that were removed from
+    the stream before the sink read them.
+    """
     world = make_world(MONGO_SNAPSHOT="never")
     world.users.insert_many({"_id": number} for number in range(3))
     world.deployment.start_ready()
@@ -129,7 +139,11 @@ def test_missing_events_mark_a_table_as_incomplete_until_the_next_snapshot(make_
 
 
 def test_erasing_events_that_the_sink_has_already_read_is_not_reported_as_a_loss(make_world):
-    """The manual's recipe removes a document's events, including the collection's last one."""
+    """An operator purges one document's events from the stream, as for a privacy request.
+
+    They include the last event that the Postgres sink applied. After a restart, the sink must not
+    conclude from that event's absence that it has missed changes.
+    """
     world = make_world()
     world.users.insert_many({"_id": number} for number in range(3))
     world.deployment.start_ready()
@@ -148,9 +162,10 @@ def test_erasing_events_that_the_sink_has_already_read_is_not_reported_as_a_loss
 
 
 def test_the_example_sink_resumes_a_table_created_by_its_earlier_version(make_world):
-    """That table has a `json` column, ids encoded as key-value keys, and a three-part position.
+    """The example Postgres sink still understands the table format of its earlier version.
 
-    The example keeps using the existing row for the updated document.
+    That format has a `json` column, ids escaped like NATS key-value keys, and another notation for
+    the position. An update must change the existing row instead of adding a second one.
     """
     world = make_world(NATS_KV_BUCKET="{collection}")
     connector = world.deployment.start_ready()

@@ -135,7 +135,11 @@ _RULES = {
 def test_a_document_that_postgres_rejects_is_set_aside_and_retried_until_it_is_accepted(
     writer, culprit
 ):
-    """The outdated version is removed, and the log names the violated rule but not the value."""
+    """An update violates a constraint or similar rule that a user added to the Postgres table.
+
+    The sink saves the update in a retry table, removes the outdated document, and applies the other
+    changes. The log names the rule but not the value. Once the rule is removed, a retry succeeds.
+    """
     rule, remedy = _RULES[culprit]
     writer.write(("a", {"n": 1}))
     writer.query(rule)
@@ -156,7 +160,11 @@ def test_a_document_that_postgres_rejects_is_set_aside_and_retried_until_it_is_a
 
 
 def test_a_value_too_long_for_an_index_is_treated_as_a_rejected_document_not_an_outage(writer):
-    """Psycopg raises OperationalError for such a value, just as for a lost connection."""
+    """Psycopg raises OperationalError for an overlong index value, just as for a lost connection.
+
+    The Postgres sink must save that one document for a later retry, and write the rest of the
+    batch.
+    """
     writer.query("create index rule on users ((document->>'n'))")
     writer.write(("a", {"n": Random(0).randbytes(4000).hex()}), ("b", {"n": "short"}))
     assert (writer.documents.keys(), writer.table.set_aside) == ({"b"}, 1)
@@ -171,7 +179,11 @@ _UNIQUE = {
 
 @pytest.mark.parametrize("rule", _UNIQUE)
 def test_a_unique_value_can_move_from_one_row_to_another_within_a_batch(writer, rule):
-    """In a swap or a reimport, a row violates the constraint until the other row is changed."""
+    """The Postgres sink applies a batch whose intermediate states violate a unique constraint.
+
+    For example, two documents swap their values, or a new document takes the value of a deleted
+    one.
+    """
     writer.query(_UNIQUE[rule])
     writer.write(*((key, {"n": key}) for key in "abcd"))
     writer.write(("a", {"n": "b"}), ("b", {"n": "a"}), ("e", {"n": "c"}), ("c", None))
@@ -187,7 +199,11 @@ def test_a_unique_value_can_move_from_one_row_to_another_within_a_batch(writer, 
 def test_two_rows_can_swap_unique_values_despite_not_null_and_foreign_key_constraints(
     writer, batches
 ):
-    """Neither row can be nulled or deleted to make room, and the swap may span two batches."""
+    """Two documents swap values in a unique Postgres column, so either update alone is rejected.
+
+    The constraints keep the sink from first clearing or deleting one of the rows. The swap must
+    still succeed, even if the two updates arrive in separate batches.
+    """
     writer.write(("a", {"n": 1}), ("b", {"n": 2}))
     writer.query(
         f"{_UNIQUE['not null']}; create table notes (id text references users);"
@@ -202,7 +218,7 @@ def test_two_rows_can_swap_unique_values_despite_not_null_and_foreign_key_constr
 
 
 def test_the_sink_warns_about_cascading_foreign_keys_and_row_level_security(writer):
-    """Both remove or hide rows without an error, so nothing else would reveal them."""
+    """Both features can remove or hide rows of the Postgres sink's table without any error."""
     writer.query("create table parents (id text primary key)")
     writer.query("alter table users add plain text references parents")
     assert writer.run(schema.hazards, writer.table.names) == []
@@ -215,7 +231,11 @@ def test_the_sink_warns_about_cascading_foreign_keys_and_row_level_security(writ
 
 @pytest.mark.parametrize("seed", range(3))
 def test_a_table_converges_on_a_collection_with_the_same_unique_index(writer, seed):
-    """A random workload mixes lost changes, snapshots, drops, restarts and rejected documents."""
+    """The Postgres table and the simulated collection both require one field to be unique.
+
+    A random workload mixes lost events, snapshots, drops and sink restarts. After each round, the
+    table must equal the collection, except for the documents that a check constraint rejects.
+    """
     rng, collection, events = Random(seed), {}, []
     writer.query(list(_UNIQUE.values())[seed % len(_UNIQUE)])
     writer.query("alter table users add check (not document ? 'odd')")
@@ -254,7 +274,11 @@ def test_a_table_converges_on_a_collection_with_the_same_unique_index(writer, se
 
 @pytest.mark.parametrize("removal", [("a", None), "clear"])
 def test_a_rejected_delete_is_retried(writer, removal):
-    """Tables advance independently, so a parent may be deleted before its children."""
+    """A foreign key blocks the Postgres sink's delete until the referring row is gone.
+
+    Tables are replicated independently, so a parent's delete can arrive before those of its
+    children.
+    """
     writer.write(("a", {}), ("b", {}))
     writer.query("create table notes (id text references users); insert into notes values ('a')")
     writer.write(removal, ("b", None), ("c", {}))
@@ -267,7 +291,11 @@ def test_a_rejected_delete_is_retried(writer, removal):
 
 
 def test_a_rejected_document_does_not_trigger_a_cascading_delete_in_other_tables(writer):
-    """The document's existing row must survive both the rejection and the end of the snapshot."""
+    """During a snapshot, Postgres rejects the new version of a row that another table refers to.
+
+    The sink must not delete the outdated row, either then or in the cleanup at the snapshot's end,
+    because `on delete cascade` would delete the other table's row too.
+    """
     writer.write(("a", {"n": 1}))
     writer.query(
         f"{_UNIQUE['not null']}; create table notes (id text references users on delete cascade);"
@@ -280,7 +308,11 @@ def test_a_rejected_document_does_not_trigger_a_cascading_delete_in_other_tables
 
 @pytest.mark.parametrize("action", ["cascade", "set null"])
 def test_a_swap_of_unique_values_changes_nothing_in_other_tables(writer, action):
-    """Deleting both rows would make room for the swap, but also fire the foreign key's action."""
+    """Two documents swap values in a unique Postgres column, so either update alone is rejected.
+
+    The sink could delete and reinsert both rows, but that would fire another table's `on delete
+    cascade` or `set null`. So the sink saves both updates for a later retry instead.
+    """
     writer.write(("a", {"n": 1}), ("b", {"n": 2}))
     writer.query(_UNIQUE["not null"])
     writer.query(f"create table notes (id text references users on delete {action})")
@@ -290,7 +322,10 @@ def test_a_swap_of_unique_values_changes_nothing_in_other_tables(writer, action)
 
 
 def test_a_large_backlog_of_rejected_changes_is_retried_in_pages(writer):
-    """Paging keeps the sink's memory use independent of the size of the backlog."""
+    """The Postgres sink retries the changes that Postgres rejected a few megabytes at a time.
+
+    Its memory use is therefore independent of how many changes are waiting.
+    """
     writer.query(_RULES["the index rule"][0])
     writer.write(*((str(key), {"n": "x", "text": "x" * 3_000_000}) for key in range(4)))
     writer.query("drop index rule")
@@ -298,9 +333,10 @@ def test_a_large_backlog_of_rejected_changes_is_retried_in_pages(writer):
 
 
 def test_a_snapshot_in_a_recreated_stream_discards_rejected_changes_from_the_old_stream(writer):
-    """Old changes may have higher sequence numbers, so a retry could revive a deleted document.
+    """The Postgres sink keeps changes that Postgres rejected for a retry, until a snapshot ends.
 
-    The sequence numbers of a recreated stream start at 1 again.
+    A recreated stream counts from 1 again, so a change from the old stream can look newer than the
+    snapshot. The sink must discard it anyway, or a retry could bring back a deleted document.
     """
     writer.query(_RULES["the index rule"][0])
     writer.seq = 100
@@ -314,7 +350,11 @@ def test_a_snapshot_in_a_recreated_stream_discards_rejected_changes_from_the_old
 
 
 def test_a_rejected_change_is_not_retried_after_an_older_sink_version_wrote_to_the_table(writer):
-    """The older version doesn't know about pending retries, and may have deleted the document."""
+    """The Postgres sink saves a rejected change for a retry, and is then downgraded and upgraded.
+
+    The older version ignores saved changes and may have deleted the document, which a retry would
+    bring back. So the sink discards the change and marks the table as incomplete.
+    """
     writer.query(_UNIQUE["not null"])
     writer.write("clear", ("a", {}))
     writer.query(f"{_DROP_COLUMN}; update users_progress set position = '9@1@1'")
@@ -324,7 +364,10 @@ def test_a_rejected_change_is_not_retried_after_an_older_sink_version_wrote_to_t
 
 
 def test_a_truncated_table_is_noticed_even_after_a_restart(writer):
-    """A table emptied by ordinary delete events must not be mistaken for a truncated one."""
+    """The Postgres sink detects a `TRUNCATE` of its table, both on a write and at startup.
+
+    Neither `VACUUM FULL` nor delete events that empty the table may be mistaken for a truncation.
+    """
     writer.write(("a", {}))
     writer.write(("a", None))
     writer.start()
@@ -341,10 +384,10 @@ def test_a_truncated_table_is_noticed_even_after_a_restart(writer):
 def test_a_snapshot_removes_stale_rows_even_after_the_stream_was_recreated(
     writer,
 ):
-    """A row is stale if its sequence number is below the one at which the snapshot began.
+    """At a snapshot's end, the Postgres sink deletes the rows that the snapshot didn't contain.
 
-    A recreated stream counts from 1 again, so the sink first resets the rows with higher numbers to
-    0. The other rows aren't rewritten.
+    It recognizes them by their stored stream sequence number, which is lower than the snapshot's. A
+    recreated stream counts from 1 again, so the sink first resets any higher numbers to 0.
     """
     writer.write(*((key, {}) for key in "abcd"))
     writer.run(writer.table.start_over)
@@ -361,7 +404,11 @@ def test_a_snapshot_removes_stale_rows_even_after_the_stream_was_recreated(
 def test_the_first_event_of_a_recreated_collection_empties_the_table(
     writer, link, began_empty, left
 ):
-    """The drop event may have been purged, and the new events don't reveal that gap."""
+    """A collection is dropped and recreated, but the Postgres sink never sees the drop event.
+
+    The sink still deletes the old rows if the marker records that the collection began empty, and
+    the event is marked as its first (`Mnc-Previous: 0`). If either sign is missing, the rows stay.
+    """
     writer.write("clear", ("a", {}))
     message = Msg(None, subject="cs.users.insert.b", headers={"Mnc-Previous": link})
     batch = [Change("insert", "upsert", message, "b", b"{}", sequence=9)]
@@ -375,16 +422,21 @@ def test_the_first_event_of_a_recreated_collection_empties_the_table(
 def test_a_table_that_has_received_no_events_is_complete_only_if_none_were_ever_published(
     last_event_seq, is_complete
 ):
-    """If the collection had events that have since expired, the table's rows must stay."""
+    """The Postgres sink finds no events in the stream for a collection that was created empty.
+
+    If mnc never published any, the collection is still empty, so the sink empties the table and
+    marks it as complete. If there were events that have expired, the sink does neither.
+    """
     publication = Publication("cs.users.>", last_event_seq, began_empty=True)
     plan = plan_batch([], Progress("9@1@1"), "users", publication)
     assert (plan.progress.complete, plan.remove_before > 0) == (is_complete, is_complete)
 
 
 def test_a_snapshot_with_an_unreadable_document_removes_no_rows(writer):
-    """The sink can't tell which row belongs to that document, so it marks the table incomplete.
+    """At a snapshot's end, the Postgres sink normally deletes the rows that the snapshot lacked.
 
-    Removing the rows that the snapshot lacks could remove a document that still exists.
+    If one of the snapshot's messages can't be read, any of those rows could belong to that
+    document. So the sink keeps them all, and marks the table as incomplete.
     """
     writer.write("clear", ("a", {}))
     writer.write("snapshot_begin", "unreadable", ("b", {}))
@@ -397,7 +449,11 @@ def test_a_snapshot_with_an_unreadable_document_removes_no_rows(writer):
     ("collection", "is_complete"), [("staging", True), ("users", False), ("shop.users", False)]
 )
 def test_a_rename_marks_the_table_of_the_target_collection_as_incomplete(collection, is_complete):
-    """MongoDB emits no events for the documents of a renamed collection."""
+    """When `staging` is renamed to `users`, MongoDB emits no events for the moved documents.
+
+    The Postgres table of `users` therefore lacks them until a snapshot. The table of `staging` is
+    simply emptied.
+    """
     event = {"ns": {"db": "shop", "coll": "staging"}, "to": {"db": "shop", "coll": "users"}}
     rename = Change("rename", "clear", Msg(None, data=json.dumps(event).encode()), sequence=9)
     plan = plan_batch([rename], Progress("9@1@1", complete=True), collection, None)
@@ -405,7 +461,10 @@ def test_a_rename_marks_the_table_of_the_target_collection_as_incomplete(collect
 
 
 def test_a_sink_cannot_write_after_another_sink_has_taken_over_its_table(writer):
-    """The old sink may not have noticed yet that it has lost its lock."""
+    """A Postgres sink may not have noticed yet that it has lost its lock on a table.
+
+    Each write therefore checks the saved position, and fails if another sink has moved it.
+    """
     writer.write(("b", {}))
     writer.query("update users_progress set position = '9@1@1'")
     with pytest.raises(MovedError):
@@ -426,10 +485,10 @@ def _as_guest(writer):
 
 
 def test_a_rejected_document_is_kept_as_text_if_the_sink_may_not_create_a_retry_table(writer):
-    """The sink stores the document in the row's `original` column instead.
+    """The Postgres sink normally saves a document that Postgres rejects in a table for retries.
 
-    If Postgres rejects that row too, the sink fails, and the error has the SQL that fixes the
-    setup.
+    Without the privilege to create that table, the sink stores the document in the text column
+    `original` of its row. If that is rejected too, the error has the SQL that creates the table.
     """
     role = _as_guest(writer)
     assert "add current_until timestamptz" in writer.warnings[0]
@@ -456,7 +515,10 @@ def test_a_rejected_document_is_kept_as_text_if_the_sink_may_not_create_a_retry_
     ],
 )
 def test_a_misconfigured_table_raises_an_error_that_explains_the_fix(writer, mistake, text):
-    """The sink must not treat the error as a transient outage or as one rejected document."""
+    """The Postgres sink lacks the INSERT privilege, a replica identity or a primary key.
+
+    The sink must not treat the resulting error as a transient outage or as one invalid document.
+    """
     writer.query(mistake.format(role=_as_guest(writer)))
     with pytest.raises(psycopg.Error) as raised:
         writer.write(("a", {}))
@@ -465,9 +527,11 @@ def test_a_misconfigured_table_raises_an_error_that_explains_the_fix(writer, mis
 
 
 def test_an_old_progress_table_gets_new_columns_unless_it_may_be_logically_replicated(writer):
-    """A new column would break replication to the subscribers.
+    """The Postgres sink saves its position in a progress table, and adds columns to it on upgrade.
 
-    A table without a replica identity can't have working subscribers, so it is upgraded.
+    If the table is in a publication, a new column would break the subscribers, so the sink only
+    warns. A published table without a replica identity can't have working subscribers, so it is
+    upgraded.
     """
     old = (
         "drop table users_progress; create table users_progress"
@@ -489,7 +553,11 @@ def test_an_old_progress_table_gets_new_columns_unless_it_may_be_logically_repli
 
 
 def test_a_table_later_in_the_search_path_is_used_only_if_the_sinks_role_may_write_to_it(writer):
-    """A table of the same name may belong to the application or to another team."""
+    """`public.users` exists, but the role's own schema comes first in Postgres' `search_path`.
+
+    If the sink's role may write to `public.users`, the sink uses it. Otherwise that table probably
+    belongs to someone else, and the sink creates `users` in its own schema.
+    """
     guest, other = _as_guest(writer), writer.new_role()
     writer.query(f"create schema authorization {guest}; create schema authorization {other}")
     for role in guest, other:
@@ -517,9 +585,11 @@ def test_the_sink_finds_its_tables_in_any_schema_on_the_search_path(writer, move
 def test_the_complete_column_is_null_while_a_table_is_stopped_or_has_a_rejected_change(
     writer, kind
 ):
-    """The column becomes true again without a snapshot, even after a restart of the sink.
+    """Alerts read `users_progress.complete` to learn whether the Postgres table has all documents.
 
-    The test also covers the table layouts of earlier versions.
+    The sink sets it to null while replication has stopped or a change that Postgres rejected awaits
+    a retry. Afterwards the value returns to true without a snapshot, even across a restart. The
+    test also covers tables created by earlier versions.
     """
     role, complete = None, "select complete from users_progress"
     if kind == "guest":
@@ -546,9 +616,10 @@ def test_the_complete_column_is_null_while_a_table_is_stopped_or_has_a_rejected_
 def test_the_table_of_a_replaced_collection_keeps_its_old_rows_until_the_snapshot_ends(
     writer, database, meanwhile
 ):
-    """`$out` replaces a collection atomically, so readers must not see an empty table.
+    """`$out` replaces a collection atomically, so its Postgres table must never appear empty.
 
-    In contrast, moving the collection to another database empties the table, as a drop does.
+    The sink keeps the old rows until a snapshot has delivered the new documents. In contrast,
+    moving the collection to another database empties the table at once, as a drop does.
     """
     writer.write("clear", ("a", {}), ("b", {}))
     data = json.dumps({"to": {"db": database, "coll": "users"}}).encode()
@@ -569,7 +640,11 @@ def _replacement(documents):
 def test_replacing_a_collection_swaps_all_rows_atomically_without_unique_violations(
     writer, rule, prefix
 ):
-    """The 1,200 new documents reuse the old unique values, under new or reassigned ids."""
+    """When `$out` replaces a collection, the Postgres sink switches all rows at once.
+
+    The 1,200 new documents have the same unique values as the old ones, but under different ids.
+    Writing them next to the old rows would violate the table's unique constraint.
+    """
     old = {f"old{n}": {"n": n} for n in range(1200)}
     new = {f"{prefix}{n}": {"n": 1199 - n} for n in range(1200)}
     writer.query(_UNIQUE[rule])
@@ -584,7 +659,11 @@ def test_replacing_a_collection_swaps_all_rows_atomically_without_unique_violati
 
 @pytest.mark.parametrize("seed", range(3))
 def test_readers_never_see_a_partly_loaded_table_while_its_collection_is_replaced(writer, seed):
-    """A random workload adds changes, gaps, drops, renames and restarts during the snapshots."""
+    """When `$out` replaces a collection, the Postgres sink reloads it from a snapshot.
+
+    Queries must see all old rows or all new rows, never a mix. A random workload interrupts the
+    snapshots with changes, unreadable messages, drops, further replacements and sink restarts.
+    """
     rng, visible, steps = Random(seed), {"kept": {}}, []
     writer.query(_UNIQUE["index"])
     writer.write(*visible.items())
@@ -616,6 +695,11 @@ def test_readers_never_see_a_partly_loaded_table_while_its_collection_is_replace
 def test_changes_are_still_applied_after_the_snapshot_of_a_replaced_collection_is_cancelled(
     writer, batch_size
 ):
+    """When a collection is replaced, the Postgres sink holds back changes until its snapshot ends.
+
+    A cancelled snapshot never ends, so the sink applies what it has received, continues with later
+    changes, and marks the table as incomplete.
+    """
     writer.write(("old", {}), ("same", {}))
     events = ["rename", "snapshot_begin", ("same", {}), ("new", {}), "none", ("later", {})]
     for first in range(0, len(events), batch_size):
@@ -626,7 +710,12 @@ def test_changes_are_still_applied_after_the_snapshot_of_a_replaced_collection_i
 
 
 def test_replacing_a_collection_applies_all_changes_except_those_that_postgres_rejects(writer):
-    """An unchanged row isn't rewritten, because other tables may refer to it."""
+    """When `$out` replaces a collection, the Postgres sink switches to the new documents.
+
+    A foreign key blocks one delete, and a check constraint blocks one insert. Only those two
+    changes are saved for a retry. An unchanged row isn't rewritten, because other tables may refer
+    to it.
+    """
     writer.write(("same", {}), ("held", {}), ("old", {"n": 1}))
     writer.query(
         f"{_UNIQUE['index']}; alter table users add check (not document ? 'odd');"
@@ -641,7 +730,11 @@ def test_replacing_a_collection_applies_all_changes_except_those_that_postgres_r
 
 @pytest.mark.parametrize("loss", ["truncate", "drop table"])
 def test_the_sink_rereads_a_replaced_collection_if_its_staging_table_is_lost(writer, loss):
-    """A Postgres crash empties that table, which is unlogged to keep it out of replication."""
+    """After `$out`, the Postgres sink collects the collection's new documents in a staging table.
+
+    That table is unlogged, so a Postgres crash empties it. The sink must notice the loss, keep the
+    old rows, and go back to its stream position from before the replacement.
+    """
     writer.query("create publication everything for all tables")
     writer.write(("a", {}))
     writer.write("rename", "snapshot_begin", ("b", {}))
@@ -654,9 +747,10 @@ def test_the_sink_rereads_a_replaced_collection_if_its_staging_table_is_lost(wri
 
 
 def test_a_role_that_cannot_create_a_staging_table_replaces_a_collection_non_atomically(writer):
-    """The sink deletes the old rows first, and logs the SQL that creates the staging table.
+    """After `$out`, the Postgres sink needs a staging table to switch to the new rows all at once.
 
-    Once an administrator has run that SQL, replacements are atomic.
+    If it may not create one, the sink deletes the old rows first, and logs the SQL that creates the
+    table. Once an administrator has run that SQL, replacements are atomic.
     """
     role = _as_guest(writer)
     writer.query(f"revoke temporary on database {writer._database} from public")
@@ -674,7 +768,7 @@ def test_a_role_that_cannot_create_a_staging_table_replaces_a_collection_non_ato
 
 @pytest.mark.parametrize("name", ["excluded", "present", "guard", "it"])
 def test_table_and_column_names_do_not_clash_with_aliases_in_the_sinks_sql(writer, name):
-    """The sink's own statements use each of the tested names."""
+    """A user's table or column may be named `guard`, like an alias in the Postgres sink's SQL."""
     writer.start(table=name)
     for table in name, f"{name}_progress":
         writer.query(f"alter table {table} add {name} int")
@@ -685,9 +779,10 @@ def test_table_and_column_names_do_not_clash_with_aliases_in_the_sinks_sql(write
 
 
 def test_an_unchanged_large_document_is_not_stored_again(writer):
-    """Otherwise a nightly snapshot would double the table's size.
+    """The Postgres sink doesn't rewrite a document that a snapshot delivers unchanged.
 
-    A value that goes from 1 to 1.0 still counts as a change.
+    Otherwise a nightly snapshot would double the table's size on disk. A value that goes from 1 to
+    1.0 still counts as a change.
     """
     document = {"n": 1, "text": Random(0).randbytes(20_000).hex() + "\0"}
     writer.write(("a", document))
@@ -702,7 +797,10 @@ def test_an_unchanged_large_document_is_not_stored_again(writer):
 @pytest.mark.parametrize("size", [1, 2, 3, 20])
 @pytest.mark.parametrize("kind", ["jsonb", "json"])
 def test_a_snapshot_only_writes_the_rows_that_differ(writer, size, kind):
-    """Unchanged rows stay untouched with any batch size, restarts and a duplicate end event."""
+    """The Postgres sink leaves a row untouched if a snapshot delivers the same document again.
+
+    This holds for any batch size, across restarts, and if the snapshot's end event arrives twice.
+    """
     if kind == "json":
         writer.query("alter table users drop original, alter document type json")
         writer.start()
@@ -722,7 +820,11 @@ def test_a_snapshot_only_writes_the_rows_that_differ(writer, size, kind):
 
 @pytest.mark.parametrize("loss", ["truncate", "drop table"])
 def test_a_snapshot_is_applied_again_if_its_list_of_unchanged_rows_is_lost(writer, loss):
-    """A Postgres crash empties that list, which is unlogged to keep it out of replication."""
+    """During a snapshot, the Postgres sink lists unchanged rows so as not to delete them as stale.
+
+    The list is an unlogged table, which a Postgres crash empties. The sink must then reread the
+    snapshot from its start instead of deleting those rows.
+    """
     writer.query("create publication everything for all tables")
     writer.write(("a", {}), ("b", {}))
     writer.write("snapshot_begin", ("a", {}))
@@ -738,10 +840,11 @@ def test_a_snapshot_is_applied_again_if_its_list_of_unchanged_rows_is_lost(write
 
 
 def test_the_saved_position_advances_again_when_a_snapshot_has_stalled_for_ten_minutes(writer):
-    """During a snapshot, the position stays at its start so that an older sink could replay it.
+    """During a snapshot, the Postgres sink keeps its saved position at the snapshot's start.
 
-    A cancelled snapshot must not hold the position back forever. If the snapshot was only paused,
-    its end still keeps the right rows.
+    After a downgrade, an older version can then replay the whole snapshot. A cancelled snapshot
+    never ends, so the sink stops holding the position back after ten minutes. If the snapshot does
+    end later, the table still gets the right rows.
     """
     writer.write(("a", {}), ("b", {}))
     writer.write("snapshot_begin", ("a", {}))
@@ -753,6 +856,10 @@ def test_the_saved_position_advances_again_when_a_snapshot_has_stalled_for_ten_m
 
 
 def test_a_sink_cannot_write_after_another_sink_has_taken_over_during_a_snapshot(writer):
+    """A Postgres sink detects a takeover when another sink has moved the table's saved position.
+
+    During a snapshot, that position is in a separate column, which each write must check too.
+    """
     writer.write(("a", {}))
     writer.write("snapshot_begin")
     writer.query("update users_progress set snapshot_position = '9@1@1'")
@@ -761,7 +868,11 @@ def test_a_sink_cannot_write_after_another_sink_has_taken_over_during_a_snapshot
 
 
 def test_a_snapshot_rewrites_unchanged_rows_if_the_role_cannot_create_a_table_to_track_them(writer):
-    """The sink logs the SQL that creates that table, and uses the table once it exists."""
+    """During a snapshot, the Postgres sink lists unchanged rows so as not to delete them as stale.
+
+    Without a helper table for that list, the sink has to write every row. It logs the SQL that
+    creates the helper table, and uses that table once it exists.
+    """
     role = _as_guest(writer)
     writer.query(writer.warnings.pop().partition("subscribers: ")[2])
     writer.start(role)
@@ -787,7 +898,10 @@ def test_the_error_for_a_missing_schema_includes_the_sql_that_creates_it(writer)
 
 
 def test_the_complete_column_can_be_set_to_null_without_privileges_on_newer_columns(writer):
-    """A role set up for an earlier version may have UPDATE on only the old progress columns."""
+    """When replication stops, the Postgres sink sets `users_progress.complete` to null for alerts.
+
+    That must also work for a role that may update only the columns that an earlier version had.
+    """
     writer.write("clear")
     writer.query(f"revoke update on users_progress from {TENANT}")
     writer.query(f"grant update (position, snapshot, complete) on users_progress to {TENANT}")
@@ -797,9 +911,10 @@ def test_the_complete_column_can_be_set_to_null_without_privileges_on_newer_colu
 
 @pytest.mark.parametrize("kept", [0, 100])
 def test_writing_a_batch_does_not_scan_deleted_rows_that_postgres_cannot_vacuum_yet(writer, kept):
-    """A long transaction, such as a report, keeps dead rows in the table.
+    """A long transaction keeps thousands of deleted rows in the Postgres sink's table.
 
-    The test also covers a table that is usually empty, like a queue.
+    Scanning them for each batch would slow replication down. The test also covers a table that is
+    usually empty, like a queue.
     """
     keys = [f"{number:05}" for number in range(5000)]
     writer.write(*((key, {"text": "x" * 300}) for key in keys))
@@ -819,6 +934,11 @@ def test_writing_a_batch_does_not_scan_deleted_rows_that_postgres_cannot_vacuum_
 
 
 def test_a_snapshot_removes_a_stray_row_even_if_it_has_a_higher_sequence_number(writer):
+    """Someone inserts a row with the stream sequence number 999999 into the Postgres sink's table.
+
+    That number makes the row look newer than the next snapshot. The sink must still delete the row,
+    because the snapshot has no such document.
+    """
     writer.start()
     writer.write(("a", {}))
     writer.query("insert into users values ('stray', '{}', 999999)")
@@ -828,6 +948,7 @@ def test_a_snapshot_removes_a_stray_row_even_if_it_has_a_higher_sequence_number(
 
 
 def test_a_batch_within_a_snapshot_takes_one_round_trip(writer):
+    """The Postgres sink handles unchanged, changed and new documents in one `execute` call."""
     writer.start()
     writer.write(("same", {}), ("changed", {}), ("gone", {}))
     writer.write("snapshot_begin")

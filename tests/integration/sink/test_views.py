@@ -67,9 +67,10 @@ def _rows(connection):
 def test_a_view_has_a_typed_column_per_field_and_shows_values_of_another_type_as_null(
     view_of, dialect
 ):
-    """The conversions don't depend on the time zone, and are immutable so indexes can use them.
+    """`mnc-postgres --view` generates a SQL view that converts JSON fields to typed columns.
 
-    The mismatched values are inserted after the view was created.
+    If a later document has, say, text in a numeric field, the view shows null instead of failing.
+    The conversions don't depend on the time zone, and are immutable so that indexes can use them.
     """
     key, uuid = ObjectId(), UUID(int=7)
     times = {
@@ -101,9 +102,10 @@ def test_a_view_has_a_typed_column_per_field_and_shows_values_of_another_type_as
 
 
 def test_the_sql_conversion_functions_never_fail_on_malformed_text(view_of):
-    """A date string is converted only if that day exists in the calendar, and is null otherwise.
+    """The Postgres sink's views convert JSON values with SQL functions such as `mnc_timestamptz`.
 
-    The test counts the converted days of four years.
+    One bad value must not fail a whole query, so a date such as February 30 becomes null. The test
+    tries all month and day numbers in four years, and expects 365 or 366 valid dates in each.
     """
     connection = view_of([])
     hostile = ["1e999999", "1E+9999", "٣", "0x10", " 1", "", "0000-01-01T00:00:00Z", "9" * 200]
@@ -123,9 +125,10 @@ def test_the_sql_conversion_functions_never_fail_on_malformed_text(view_of):
 
 
 def test_unusual_field_names_are_safely_quoted_as_column_names(view_of):
-    """The names include SQL syntax, reserved words, overlong names and the empty string.
+    """`mnc-postgres --view` turns each document field into a column, whatever the field's name.
 
-    The table has the `json` column of the earliest version, which can also hold U+0000.
+    The names include SQL syntax, reserved words, overlong names and the empty string. One value is
+    U+0000, which the `json` column of the sink's earliest version can hold.
     """
     names = ['a"; drop table users; --', "b'\\%s{}", "Name", "name", "select", "é\n", ""]
     names += ["long" * 20, "long" * 21, "(empty)", "xmin", "$mnc$", "value", "document"]
@@ -154,9 +157,10 @@ def test_a_view_is_limited_to_the_1000_most_frequent_fields(view_of):
 
 @pytest.mark.parametrize("dialect", _DIALECTS)
 def test_a_field_with_mixed_types_gets_a_lossless_column_type_or_a_warning(view_of, dialect):
-    """One unusual document must not silently turn its own values, or anyone else's, into nulls.
+    """`mnc-postgres --view` picks a column type that fits all of a field's values, if possible.
 
-    If some values can't be converted, the command logs how many.
+    For example, `age` becomes text if it holds both 3 and "n/a". If some values still turn into
+    null, such as infinity in a numeric column, the command logs how many.
     """
     usual = {"zip": "8001", "age": 3, "seen": datetime.now(UTC), "on": True, "tag": "a", "x": 1.5}
     odd = {"zip": 94110, "age": "n/a", "seen": "", "on": 0, "tag": ["a"], "x": Decimal128("Inf")}
@@ -199,9 +203,11 @@ def test_a_lookup_by_id_in_a_view_uses_an_index_and_inlines_the_conversion_funct
 
 
 def test_the_sql_conversion_functions_return_the_same_results_as_in_an_earlier_release(view_of):
-    """Existing expression indexes store those results, so an upgrade must not change them.
+    """The Postgres sink's views convert JSON values with SQL functions such as `mnc_numeric`.
 
-    The inputs differ from valid values by one character, with and without Extended JSON wrappers.
+    Users' expression indexes store the results, so an upgrade must not change them. The test
+    compares both versions on valid values with one character altered, both plain and as Extended
+    JSON.
     """
     valid = "2024-02-29T23:59:59.999Z", "1000-10-30T20:00:00Z", "-10.5E+3", "1" * 40 + ".5"
     texts = {
@@ -230,7 +236,10 @@ def test_the_sql_conversion_functions_return_the_same_results_as_in_an_earlier_r
 
 
 def test_a_view_reads_an_existing_generated_column_instead_of_converting_the_field_again(view_of):
-    """Validating and converting dates would otherwise dominate the time of a query."""
+    """If a generated column already holds a JSON field as a date, `mnc-postgres --view` uses it.
+
+    Validating and converting the dates in every query would dominate the query's time.
+    """
     connection = view_of(['{"_id": 1, "born": "2000-01-01T00:00:00Z"}'])
     before, conversion = _rows(connection), "mnc_timestamptz(document -> 'born')"
     connection.execute(
@@ -252,9 +261,10 @@ def _converts(connection, columns="*"):
 
 @pytest.mark.parametrize("dialect", _DIALECTS)
 def test_generated_columns_for_dates_and_decimals_are_added_only_on_request(view_of, dialect):
-    """A new column would break `insert into archive select * from users`.
+    """`mnc-postgres --view` adds generated columns, which speed up queries, only if told to.
 
-    Once `--stored-columns` has added the columns, the view keeps using them without that option.
+    An unexpected column would break SQL such as `insert into archive select * from users`. Once
+    `--stored-columns` has added the columns, later runs keep using them without that option.
     """
     connection = view_of(['{"_id": 1}'])
     connection.execute("alter view users_view set (security_barrier)")
@@ -286,6 +296,11 @@ def test_generated_columns_for_dates_and_decimals_are_added_only_on_request(view
 def test_a_view_converts_a_field_at_query_time_if_its_generated_column_cannot_be_added(
     view_of, postgres, obstacle
 ):
+    """`mnc-postgres --view --stored-columns` tries to precompute date fields in generated columns.
+
+    If that isn't possible, for example because another role owns the table or the column name is
+    taken, the user gets a warning and a slower but correct view.
+    """
     connection, warnings = view_of([]), []
     _insert(connection, _DIALECTS["plain"]({"born": _DAY}))
     postgres.query(obstacle, connection.info.dbname)
@@ -300,7 +315,11 @@ def test_a_view_converts_a_field_at_query_time_if_its_generated_column_cannot_be
 def test_a_view_column_keeps_its_field_when_a_new_field_maps_to_the_same_column_name(
     view_of, names, value
 ):
-    """The mapping survives even if the view is regenerated while no document has either field."""
+    """`mnc-postgres --view` would give the fields "" and "(empty)" the same column name.
+
+    Whichever field had the column first keeps it when the view is regenerated, and the other gets a
+    new column. This holds even after the view is regenerated from an empty table.
+    """
     first = _DIALECTS["plain"]({names[0]: value, "long" * 20: value})
     connection = view_of([first], "--stored-columns")
     _insert(connection, json.dumps({names[1]: "x"}))
@@ -323,7 +342,12 @@ def test_distinct_document_ids_stay_distinct_in_the_view(view_of, ids, expected)
 
 
 def test_a_view_keeps_using_existing_generated_columns_when_a_new_field_gets_none(view_of):
-    """The new field gets no column without `--stored-columns`, or if the column name is taken."""
+    """`mnc-postgres --view --stored-columns` has precomputed the date `born` in a generated column.
+
+    A new date field, `seen`, gets no such column, because the option is omitted or the column name
+    is taken. The regenerated view converts `seen` in each query, but still reads the column for
+    `born`.
+    """
     connection = view_of([_DIALECTS["plain"]({"born": _DAY})], "--stored-columns")
     _insert(connection, _DIALECTS["plain"]({"seen": _DAY}))
     assert "reports on 'seen' would be faster" in _run_view(connection)

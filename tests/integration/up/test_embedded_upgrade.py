@@ -41,7 +41,11 @@ def _use(release, monkeypatch):
 def test_an_interrupted_mongodb_upgrade_is_completed_at_the_next_start(
     release, old_data, monkeypatch, capsys
 ):
-    """Data that is stuck between two versions is upgraded to 8.0 and keeps its documents."""
+    """`mnc up` upgrades the data of its embedded MongoDB one major version at a time.
+
+    The test makes the step to 7.0 or 8.0 fail halfway. The next start must reach 8.0 and keep the
+    documents.
+    """
     if release == "8.0":
         _use("7.0", monkeypatch)
         start_upgraded(old_data, port=0).stop()
