@@ -365,7 +365,7 @@ def test_mnc_waits_if_the_only_member_that_matches_its_read_preference_lags(clus
             connector = deployment.start(
                 MONGO_URI=cluster.outside_uri(deployment.database, reading=READING_ONE)
             )
-            connector.wait_not_ready("s behind the primary, and so are events", timeout_s=READY_S)
+            connector.wait_not_ready("s behind the primary, which delays events", timeout_s=READY_S)
         connector.wait_ready(timeout_s=READY_S)
         writer.wait_for_events(20)
         assert cluster.read_member(deployment.database) == name

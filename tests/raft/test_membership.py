@@ -66,4 +66,4 @@ def test_a_removed_node_applies_its_removal_and_never_campaigns(voters):
 def test_the_leader_rejects_its_own_removal():
     """The leader has to transfer its leadership first (Raft dissertation §4.2.2)."""
     group = led_by_a("abc")
-    _refuses(group, Remove(_A), "is the leader")
+    _refuses(group, Remove(_A), "leader can't be removed")

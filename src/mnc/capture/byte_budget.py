@@ -126,7 +126,9 @@ class Account:
         Cancellation: nothing is reserved.
         """
         if self.is_closed:
-            raise trio.ClosedResourceError("the byte budget's account is closed")
+            raise trio.ClosedResourceError(
+                "the collection has stopped, so it can't reserve buffer memory"
+            )
         waiting = self.budget.waiting
         request = waiting[self] = _Request(size_bytes)
         self.budget.admit()
@@ -142,14 +144,16 @@ class Account:
                 self.free(size_bytes)
             raise
         if self.is_closed:
-            raise trio.ClosedResourceError("the account was closed while waiting for the budget")
+            raise trio.ClosedResourceError(
+                "the collection stopped while its events waited for buffer memory"
+            )
 
     def free(self, size_bytes: int) -> None:
         """Give back reserved bytes. Does nothing on a closed account."""
         if self.is_closed:
             return
         if size_bytes > self.held_bytes:
-            raise ValueError("an account can return to the byte budget at most what it holds")
+            raise ValueError("a collection can't free more buffer memory than it has reserved")
         self.held_bytes -= size_bytes
         self.budget.used_bytes -= size_bytes
         if self.budget.waiting:

@@ -102,7 +102,7 @@ def topology(hello: Mapping[str, Any]) -> Finding:
     if not hello["isWritablePrimary"]:
         return check.problem(
             f"a member of replica set {hello['setName']} that isn't its primary",
-            "remove directConnection from MONGO_URI, or name the primary",
+            "remove directConnection from MONGO_URI, or put the primary's address there",
         )
     return check.ok(f"the primary of replica set {hello['setName']}")
 
@@ -208,14 +208,14 @@ def checkpoints(
         return check.problem(
             f"the user in MONGO_URI lacks {' and '.join(missing)} on {name}",
             "grant these privileges on the checkpoint collection "
-            f"(MONGO_RESUME_TOKENS_COLLECTION), or the role readWrite on {database}",
+            f"(MONGO_RESUME_TOKENS_COLLECTION), or the `readWrite` role on {database}",
             Kind.CHECKPOINT_FAILING,
         )
     if has_globs and "remove" not in granted and auth_info["authenticatedUsers"]:
         return check.warning(
-            f"the user in MONGO_URI lacks remove on {name}, so mnc can't delete the checkpoints "
-            "of dropped collections",
-            f"grant that privilege, or the role readWrite on {database}",
+            f"the user in MONGO_URI lacks the `remove` privilege on {name}, so mnc can't delete "
+            "the checkpoints of dropped collections",
+            f"grant that privilege, or the `readWrite` role on {database}",
         )
     return check.ok(f"{name} can be read and written")
 
@@ -238,7 +238,7 @@ def oplog(oplog: Oplog | None, *, is_sharded: bool = False) -> Finding:
     if oplog is None:
         return check.unknown(
             "this user lacks the privilege to read the oplog window",
-            "to check it, grant the user the role read on the database local",
+            "to check it, grant the user the `read` role on the `local` database",
         )
     window_s = oplog.last.seconds - oplog.first.seconds
     window = f"the oplog window is {format_duration(window_s)}"

@@ -196,12 +196,12 @@ def storage(config: StreamConfig, *, has_full_disk: bool = False) -> Finding:
     check = Check("NATS", "storage")
     if config.storage == "memory":
         return check.warning(
-            "memory: a restart of the server loses the events",
+            "the stream is stored in memory: a restart of the server loses the events",
             "create a stream with file storage; the storage type of a stream can't be changed",
         )
     if has_full_disk:
         return check.problem(
-            "file: nats-server can't write to its disk",
+            "the stream has file storage, but nats-server can't write to its disk",
             "free up disk space, then restart nats-server, which stores nothing until it is "
             "restarted",
             Kind.STREAM_FULL,
@@ -271,7 +271,7 @@ def consumers(name: str, consumers: int, *, limit: int) -> Iterator[Finding]:
         yield check.ok(found)
     else:
         yield check.warning(
-            f"{found}, and mnc needs one to maintain key-value buckets or to show events",
+            f"{found}, and mnc needs a consumer to maintain key-value buckets or to show events",
             more_consumers(name),
         )
 

@@ -142,8 +142,8 @@ def _unusable(
             case "stop":
                 yield _positions.problem(
                     gap,
-                    f"{_CHECK_URI}; if it does, events are lost, and MONGO_ON_HISTORY_LOST "
-                    "decides how to continue",
+                    f"{_CHECK_URI}; if MONGO_URI is correct, events are lost, and "
+                    "MONGO_ON_HISTORY_LOST decides how to continue",
                     Kind.POSITION_LOST,
                 )
             case "forget":

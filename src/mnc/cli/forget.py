@@ -132,6 +132,6 @@ async def _request(
 def _no_checkpoint(name: str, stream: str) -> CheckpointRefusedError:
     return CheckpointRefusedError(
         f"{name} has no checkpoint for stream {stream}",
-        remedy="check the collection's name; `mnc serve` writes a checkpoint for each collection "
-        "that it watches, even if the collection can't continue",
+        remedy="check the collection's name; every collection that `mnc serve` watches has a "
+        "checkpoint, even a stopped one",
     )

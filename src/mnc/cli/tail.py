@@ -87,7 +87,9 @@ def tail(
     For the history of a document, use --from start --until-now --id ID.
     """
     if until_now and start is None:
-        raise click.UsageError("--until-now shows nothing without --from")
+        raise click.UsageError(
+            "--until-now shows nothing without --from, which sets where to begin"
+        )
     settings = command_settings(nats_settings)
     stream = settings.nats_stream_name
     subjects = settings.subjects_of(stream)

@@ -70,9 +70,9 @@ def _name(sections: Sequence[Section], index: int) -> str:
 def _empty_allow_list(written: CollectionSettings, place: str) -> Iterator[Reason]:
     if "mongo_include_fields" in written.model_fields_set and not written.mongo_include_fields:
         yield Reason(
-            f"mongo_include_fields is empty {place}, which publishes all fields",
-            "to publish no field, list only _id; to publish all, set the allow-list only in "
-            "sections for the other collections",
+            f"mongo_include_fields is empty {place}, which publishes all fields rather than none",
+            "to publish no field, list only _id; if you do want all fields, set "
+            "mongo_include_fields only in the other [[collections]] sections that need it",
         )
 
 

@@ -332,7 +332,7 @@ class VerificationState:
         """Store `progress` together with what the block writes."""
         with _as_config_error(self._path):
             if shutil.disk_usage(self._path.parent).free < _MIN_FREE_BYTES:
-                raise OSError("less than 100 MB are free")
+                raise OSError("less than 100 MB are free on the disk")
             with self._database:  # which commits, or rolls back after an error
                 self._database.execute("BEGIN")
                 yield

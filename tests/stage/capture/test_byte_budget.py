@@ -205,7 +205,7 @@ async def test_a_non_blocking_reservation_respects_the_quota_and_the_queue():
         assert not budget.open_account().reserve_now(10)
         one.free(40)
     assert other.held_bytes == 70
-    with pytest.raises(ValueError, match="at most what it holds"):
+    with pytest.raises(ValueError, match="than it has reserved"):
         one.free(1)
 
 

@@ -282,7 +282,7 @@ async def test_a_dropped_collection_keeps_its_lane_without_the_privilege_to_dele
             await trio.sleep(_SETTLED_S)
             assert instance.lanes == {"tenant_1"}
     (warning,) = (line for line in logs if line["event"] == "discovery.release_failed")
-    assert "grant the action remove" in str(warning)
+    assert "grant the `remove` action" in str(warning)
 
 
 @virtual_time

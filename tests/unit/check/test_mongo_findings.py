@@ -99,7 +99,7 @@ def _of_tokens(info, **settings):
         (findings.oplog(_WEEK), "ok", "7 days"),
         (findings.oplog(_OPLOG), "warning", "60 min"),
         (findings.oplog(replace(_OPLOG, used_bytes=899)), "ok", "not full"),
-        (findings.oplog(None), "unknown", "role read"),
+        (findings.oplog(None), "unknown", "`read` role"),
         (findings.oplog(None, is_sharded=True), "unknown", "on each shard"),
         (findings.databases(["crm"], [], home="shop"), "ok", "crm"),
         (findings.databases(["crm", "x"], ["x"], home="shop"), "warning", "shop.x.NAME"),

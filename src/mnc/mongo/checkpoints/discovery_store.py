@@ -193,7 +193,7 @@ class DiscoveryStore:
             raise CheckpointRefusedError(
                 "mnc can't clean up after dropped collections, because the user in MONGO_URI may "
                 "not delete checkpoints",
-                remedy="grant the action remove on MONGO_RESUME_TOKENS_COLLECTION",
+                remedy="grant the `remove` action on MONGO_RESUME_TOKENS_COLLECTION",
                 code=error.code,
             ) from error
 

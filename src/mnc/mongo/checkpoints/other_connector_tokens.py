@@ -73,7 +73,7 @@ async def earlier_tokens(connection: MongoConnection, place: str) -> EarlierToke
         if isinstance(error, OperationFailure) and error.code == UNAUTHORIZED:
             raise CheckpointRefusedError(
                 f"the user in MONGO_URI may not read {place}",
-                remedy="grant the role read on that database",
+                remedy="grant the `read` role on that database",
                 code=error.code,
             ) from error
         raise checkpoint_error(error) from error

@@ -96,7 +96,7 @@ def parse_uri(uri: str) -> MongoUri:
         else:
             raise ConfigError(
                 "MONGO_URI",
-                f"MongoDB's client rejects {_describe(given, index)} ({problem})",
+                f"the MongoDB driver rejects {_describe(given, index)} ({problem})",
                 remedy="correct or remove the option",
             )
     text = f"{base}?{'&'.join(kept)}" if kept else base

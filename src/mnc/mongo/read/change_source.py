@@ -100,8 +100,8 @@ class MongoChangeSource:
             raise PositionLostError(
                 "this MongoDB doesn't have the last change that was published: it was restored "
                 "from a backup, it is another cluster, or the shard with that change was removed",
-                remedy="check MONGO_URI; if it is correct, set MONGO_ON_HISTORY_LOST to snapshot "
-                "(republish all documents) or now (skip ahead to the present)",
+                remedy="check MONGO_URI; if it is correct, set MONGO_ON_HISTORY_LOST to "
+                "`snapshot` (republish all documents) or `now` (skip ahead to the present)",
             )
 
     async def check_history(self, since: ClusterTime) -> None:
