@@ -38,4 +38,6 @@ def test_install_commands_in_the_manual_use_the_current_versions():
     text = "".join(it.read_text() for it in pages if it.name != "releasing.md")
     number = r"(\d+\.\d+\.\d+(?:rc\d+)?)"
     assert {*re.findall(rf"(?:mnc[-:]|REPOSITORY:|mnc --version ){number}", text)} == {__version__}
-    assert {*re.findall(rf"(?:mnc[-_]client-(?:go-)?|mnc(?:bson)?@v){number}", text)} == {CLIENT_VERSION}
+    assert {*re.findall(rf"(?:mnc[-_]client-(?:go-)?|mnc(?:bson)?@v){number}", text)} == {
+        CLIENT_VERSION
+    }

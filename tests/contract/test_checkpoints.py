@@ -184,7 +184,7 @@ async def test_checkpoints_are_separate_for_each_collection_and_stream(stores):
 
 
 async def test_collections_with_a_checkpoint_can_be_listed(stores):
-    """The list is limited to the requested database and the store's own stream."""
+    """Checkpoints for another database or for another JetStream stream are left out."""
     assert list(await stores.store().watched_since(NAMESPACE.database)) == []
     await stores.store().save(NAMESPACE, checkpoint(1, stream_seq=0))
     await stores.store().create(_OTHER, checkpoint(1, stream_seq=0))

@@ -115,8 +115,8 @@ async def test_a_chain_of_messages_with_a_stale_fence_stores_nothing(jetstream):
 async def test_a_delayed_message_of_a_chain_is_rejected_once_a_marker_was_written(jetstream):
     """An event that is delayed in the network can't be stored after a newer marker.
 
-    A chain is a batch sent as ordinary messages, each of which JetStream stores only directly after
-    the previous one. Here the marker has come in between.
+    A chain is a non-atomic batch in which each message names its predecessor's id. JetStream
+    rejects the message if the stream ends with anything else, such as that marker.
     """
     port = jetstream.port
     before, late = batch_of(jetstream, 1, 2).events

@@ -70,7 +70,7 @@ async def test_rewriting_the_marker_at_an_old_position_does_not_hide_a_newer_eve
 async def test_an_event_beyond_the_markers_position_is_found_after_the_stream_was_recreated(
     jetstream,
 ):
-    """A partly stored batch can leave an event that is newer than the marker's position.
+    """A non-atomic batch that is interrupted can leave an event after the last marker.
 
     mnc remembers up to which sequence number it has already looked for such events. A recreated
     stream starts again at 1, so mnc must discard that number, or it would miss the event.

@@ -28,10 +28,10 @@ def test_each_polling_job_sees_each_collection_state_change_once():
 
 
 def test_polling_jobs_are_notified_of_a_collection_start_or_drop_but_not_of_an_insert():
-    """Background jobs poll for lanes that have changed, and an ordinary event isn't such a change.
+    """A background job that polls the lanes gets those that have started or published a drop.
 
-    The poll does return a lane that has started or has published a drop, because the job that
-    mirrors the collection into a key-value bucket must then check the bucket.
+    One such job keeps a copy of each collection in a NATS key-value bucket. It must check the
+    bucket at these two moments, but not after every insert.
     """
     lanes = Lifecycles()
     users = lanes.open(_USERS)

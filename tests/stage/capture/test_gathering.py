@@ -159,8 +159,8 @@ async def test_events_are_held_back_for_batching_for_at_most_two_seconds(reply_s
 async def test_events_held_back_for_batching_are_passed_on_when_reading_is_interrupted(cause):
     """Events that wait to form a larger batch go to their lanes at once if no more can be added.
 
-    That happens when the change stream is stopped, fails or is reopened, when the memory limit for
-    events is reached, and when delivery to the lanes is ended.
+    That happens when the change stream stops, fails or is reopened, when the memory limit for
+    events is reached, and when a lane stops accepting new events.
     """
     lanes = _Lanes(100, events=1000, reply_s=0.5)
     budget = lanes.reading.budget

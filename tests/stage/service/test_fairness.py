@@ -100,7 +100,11 @@ async def test_a_nats_outage_does_not_open_a_change_stream_for_each_collection()
 
 @virtual_time
 async def test_a_slow_lane_keeps_running_when_mongodb_rejects_an_extra_change_stream():
-    """No lane fails, nothing is lost, and MongoDB gets at most two attempts in a minute."""
+    """A slow lane normally gets its own change stream, so that it doesn't delay other lanes.
+
+    If MongoDB rejects that change stream, no lane fails and nothing is lost. mnc tries to open it
+    at most twice a minute.
+    """
     world = UnevenWorld()
     async with Process(world, *_NAMES, budget_bytes=BUDGET_BYTES) as process:
         await trio.sleep(1)

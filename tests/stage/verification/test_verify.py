@@ -161,7 +161,7 @@ async def test_verify_waits_for_an_idle_shard_once_and_not_per_document(state):
 
 @virtual_time
 async def test_documents_with_the_same_id_on_two_shards_are_reported_as_unknown(state):
-    """Consumers can't distinguish the two documents, so no comparison is possible."""
+    """`mnc verify` compares the stream with MongoDB by `_id`, which is ambiguous for these two."""
     cluster = _QuietCluster()
     for number in range(3):
         cluster.write("users", document_id=number)
