@@ -1,6 +1,6 @@
 """Measure what each form of a message costs the connector.
 
-    python -m bench.forms [--events 30000] [--rounds 5]
+    python -m bench.forms [--events 30000] [--rounds 5] [--together]
 
 In each round, fresh servers get a backlog of orders, and one connector after the other publishes
 it, each in another form and to a stream of its own. Then the same is done with a backlog of updates
@@ -8,7 +8,9 @@ and the settings that filter them, and with documents that are too large for a m
 payloads go to the object store. No filter drops an event, which would only save the connector work.
 
 The speed of a core changes by the minute on shared machines, so compare the ratios. They are to the
-change events of the same round, and each round begins with another form.
+change events of the same round, and each round begins with another form. A single ratio can still
+be off by half. With `--together`, the connectors of a backlog run at once, and so meet the same
+speed; but the column for mongod then includes its work for all of them.
 """
 
 from __future__ import annotations
@@ -17,14 +19,17 @@ import hashlib
 import time
 from collections import deque
 from collections.abc import Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from statistics import median
+from threading import Lock
 from typing import TypeVar
 
 import click
 from bson.json_util import dumps
+from tests.support.connector import ConnectorProcess
 
-from bench.backlog import Drain, drain, insert, store_positions
+from bench.backlog import drain, insert, store_positions
 from bench.documents import Make, bundle, order
 from bench.figures import per_event_us, print_table
 from bench.servers import fresh_servers
@@ -70,13 +75,15 @@ _Cpu = Mapping[str, float]
 @click.command()
 @click.option("--events", default=30_000, show_default=True, help="Events in the backlog.")
 @click.option("--rounds", default=5, show_default=True, help="The number of rounds.")
-def main(*, events: int, rounds: int) -> None:
+@click.option("--together", is_flag=True, help="Publish all forms at once, for steadier ratios.")
+def main(*, events: int, rounds: int, together: bool) -> None:
     """Print what an event costs in each form."""
     measured, updated, large = [], [], []
+    measure = partial(_measure, events=events, together=together)
     for number in range(1, rounds + 1):
         click.echo(f"round {number} of {rounds} ...", err=True)
-        measured.append(_measure(_beginning_at(number, _FORMS), events))
-        updated.append(_measure(_beginning_at(number, _UPDATE_FORMS), events, are_updates=True))
+        measured.append(measure(_beginning_at(number, _FORMS)))
+        updated.append(measure(_beginning_at(number, _UPDATE_FORMS), are_updates=True))
         of_large = {
             form: _measure({form: {}}, _LARGE_EVENTS, _LARGE, nats_config=config)[form]
             for form, config in _beginning_at(number, _LARGE_FORMS).items()
@@ -119,6 +126,7 @@ def _measure(
     *,
     nats_config: str = "",
     are_updates: bool = False,
+    together: bool = False,
 ) -> Mapping[str, _Cpu]:
     """Return the CPU for an event of each form."""
     streams = {form: f"form{number}" for number, form in enumerate(forms)}
@@ -132,12 +140,17 @@ def _measure(
         else:
             insert(servers.database, [_COLLECTION], events, make=make)
 
-        def publish(form: str) -> Drain:
-            stream = streams[form]
-            start = partial(servers.start, [_COLLECTION], NATS_STREAM_NAME=stream, **forms[form])
-            return drain(servers, start, events=events, stream=stream)
+        starting = Lock()  # or two connectors could get the same log file
 
-        return {form: publish(form).cpu_us for form in forms}
+        def start(form: str) -> ConnectorProcess:
+            with starting:
+                return servers.start([_COLLECTION], NATS_STREAM_NAME=streams[form], **forms[form])
+
+        def publish(form: str) -> _Cpu:
+            return drain(servers, partial(start, form), events=events, stream=streams[form]).cpu_us
+
+        with ThreadPoolExecutor(len(forms) if together else 1) as threads:
+            return dict(zip(forms, threads.map(publish, forms), strict=True))
 
 
 def _hash_us() -> float:
