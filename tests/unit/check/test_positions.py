@@ -125,7 +125,7 @@ def test_a_position_marker_from_another_database_is_reported_as_a_problem():
     north = _marker(checkpoint(1, stream_seq=7), "north")
     foreign, known = _judge({"users": _at(60), "movies": _at(60)}, {"users": north})
     assert foreign.level == "problem"
-    assert "already has the collection users of the database north, not of" in foreign.found
+    assert "already holds the events of the database north, not of" in foreign.found
     assert "NATS_STREAM_NAME" in foreign.remedy
     assert known.found.startswith("movies: ")
 
