@@ -350,7 +350,7 @@ def test_a_view_keeps_using_existing_generated_columns_when_a_new_field_gets_non
     """
     connection = view_of([_DIALECTS["plain"]({"born": _DAY})], "--stored-columns")
     _insert(connection, _DIALECTS["plain"]({"seen": _DAY}))
-    assert "reports on 'seen' would be faster" in _run_view(connection)
+    assert "queries on 'seen' would be faster" in _run_view(connection)
     connection.execute("alter table users add mnc_timestamptz_seen int")
     _run_view(connection, "--stored-columns")
     assert (_converts(connection, "born"), _converts(connection, "seen")) == (False, True)

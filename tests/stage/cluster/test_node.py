@@ -367,7 +367,7 @@ async def test_a_lone_instance_explains_how_to_run_without_a_cluster():
             await trio.sleep(60)
         reason = "the cluster isn't formed yet: 1 of 3 instances; start the other instances, "
         reason += "or set RAFT_CLUSTER_SIZE=1 to run a single one; if they are running, give all "
-        reason += "the same cluster size, default database and stream"
+        reason += "instances the same cluster size, default database and stream"
         assert why_unready(cluster.processes[0].node) == reason
         assert [line for line in logs if line["event"] == "cluster.waiting"] == [
             {"event": "cluster.waiting", "reason": reason, "log_level": "warning"}

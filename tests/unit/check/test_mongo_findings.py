@@ -79,7 +79,7 @@ def _of_tokens(info, **settings):
         (findings.majority(_status("PRIMARY", "SECONDARY", "(not healthy)"), 0), "warning", "c is"),
         (findings.majority(None, 10), "ok", ""),
         (findings.majority(None, 16), "problem", "16 s"),
-        (_opened()[0], "ok", "need 1, and up to 2"),
+        (_opened()[0], "ok", "need 1 of them, and up to 2"),
         (
             _opened(address="a.b.mongodb.net:27017")[0],
             "ok",
