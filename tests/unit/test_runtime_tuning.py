@@ -86,45 +86,30 @@ def test_the_tuned_allocator_reuses_memory_for_repeated_1_mb_buffers():
     assert _printed(_AGAIN, "bounded") < 1000
 
 
-_TURNS = """
-import sys, threading, time
-from mnc.runtime_tuning import switch_threads_often
+_SERVE = """
+import sys
+from mnc.__main__ import main
 
-if sys.argv[1] == "often":
-    switch_threads_often()
-
-ended = threading.Event()
-steps = 0
-
-def work():
-    global steps
-    while not ended.is_set():
-        sum(range(1000))
-        steps += 1
-
-threading.Thread(target=work).start()
-for _ in range(100):
-    before = steps
-    while steps == before:
-        time.sleep(0)  # lets go of the interpreter, as each system call of a loop does
-print(steps)
-ended.set()
+sys.argv = ["mnc", "serve"]
+try:
+    main()
+finally:
+    print(sys.getswitchinterval())
 """
 
 
 @pytest.mark.slow
-def test_a_shorter_switch_interval_makes_a_busy_thread_yield_the_gil_sooner():
-    """`mnc` lowers Python's thread switch interval, so a busy thread delays the event loop less.
+def test_mnc_serve_lets_a_busy_thread_hold_the_gil_for_less_than_a_millisecond():
+    """With Python's default of 5 ms, threads that decode events would delay Raft's heartbeats.
 
-    The busy thread then does less than half as much work before the main thread runs again. The
-    test counts loop iterations, because timings depend on the machine's load.
+    The test reads the interval from an `mnc serve` that exits for lack of settings. It doesn't
+    measure the effect, which depends on how soon the operating system runs a waiting thread.
     """
-
-    def steps(how):
-        command = [sys.executable, "-c", _TURNS, how]
-        return int(subprocess.run(command, check=True, capture_output=True, text=True).stdout)
-
-    assert steps("often") < steps("default") / 2
+    done = subprocess.run(
+        [sys.executable, "-c", _SERVE], env={}, check=False, capture_output=True, text=True
+    )
+    assert "MONGO_URI" in done.stderr
+    assert float(done.stdout) < 0.001
 
 
 class _Link:
