@@ -438,7 +438,7 @@ func (r *reader) describe(ctx context.Context) (*link, error) {
 // checkFilter starts again if the marker names another filter.
 func (r *reader) checkFilter() error {
 	if r.addDrops() {
-		return unavailable("the marker now names the partitions")
+		return unavailable("mnc has announced the partitions")
 	}
 	if !r.followsMarker || r.publication == nil || r.publication.subject == r.subject {
 		return nil
@@ -451,7 +451,7 @@ func (r *reader) checkFilter() error {
 	if start.anchor == unknownAnchor {
 		start.seq = start.floor
 	}
-	return unavailable("the collection has got its first marker")
+	return unavailable("mnc has announced the collection's subjects")
 }
 
 // hasRead says whether an event may have been delivered. A start from now has no anchor.

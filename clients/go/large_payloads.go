@@ -110,11 +110,11 @@ func (a *api) readObject(ctx context.Context, bucket, name string) ([]byte, erro
 		return payload, nil
 	}
 	if err := a.request(ctx, verb, query, &again); err != nil || !bytes.Equal(again.Message.Data, stored.Message.Data) {
-		return nil, cmp.Or[error](err, unavailable("the object was stored again while it was being read"))
+		return nil, cmp.Or[error](err, unavailable("a large payload was replaced while it was being read"))
 	}
 	// The leader answers this, and finds nothing unless it has more than the consumer had.
 	err = a.request(ctx, verb, map[string]any{"seq": lastSeq + 1, "next_by_subj": subject}, &again)
-	return nil, cmp.Or[error](err, unavailable("the object was read from a replica that is catching up"))
+	return nil, cmp.Or[error](err, unavailable("a large payload came from a replica that is catching up"))
 }
 
 // pullAll returns count messages from any of the stream's servers, or as many as that has.

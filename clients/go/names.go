@@ -42,7 +42,7 @@ func Token(id any) (string, error) {
 		}
 		return bounded(token), nil
 	}
-	return "", fmt.Errorf("no id of the type %T is known here", id)
+	return "", fmt.Errorf("an id of the type %T is not supported", id)
 }
 
 // Key returns a document's key in a bucket, which then also ends its subjects; see Token.
@@ -69,7 +69,7 @@ func ID(key string) (any, error) {
 	case tag == "u":
 		return UUID(text), nil
 	}
-	return nil, fmt.Errorf("the payload has the id for the key %s, but not this function", key)
+	return nil, fmt.Errorf("the key %s can't be converted to an id: use the payload's id", key)
 }
 
 func keyToToken(key string) string {

@@ -321,14 +321,14 @@ export class Reader {
    * @param {Audit} audit
    */
   #checkFilter(audit) {
-    if (this.#addDrops()) throw new UnavailableError("the marker now names the partitions");
+    if (this.#addDrops()) throw new UnavailableError("mnc has announced the partitions");
     const subject = this.#publication?.subject ?? this.subject;
     if (!this.followsMarker || subject === this.subject) return;
     if (this.#hasRead(audit)) throw this.#lost(audit, "NATS_SUBJECT has changed");
     const { anchor, floor } = audit.position;
     this.start = { ...audit.position, seq: anchor === null ? floor : 0 };
     this.#audit = null;
-    throw new UnavailableError("the collection has got its first marker");
+    throw new UnavailableError("mnc has announced the collection's subjects");
   }
 
   /**
@@ -378,7 +378,7 @@ export class Reader {
     const remedy = `start without ${obstacle}, and run \`mnc snapshot\` for the collection`;
     if (this.needsHistory) {
       return new HistoryIncompleteError(
-        `the stream ${stream} may lack the beginning of ${this.subject}: ${reason}; ${remedy}`,
+        `the stream ${stream} may lack the first events of ${this.subject}: ${reason}; ${remedy}`,
       );
     }
     return new ChangesLostError(

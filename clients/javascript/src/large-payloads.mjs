@@ -69,11 +69,11 @@ async function readObject(api, bucket, name) {
   );
   if (chunks.length >= meta.chunks) return Buffer.concat(chunks.map(({ data }) => data));
   if ((await api.request(verb, query)).message.seq !== stored.seq) {
-    throw new UnavailableError("the object was stored again while it was being read");
+    throw new UnavailableError("a large payload was replaced while it was being read");
   }
   // The leader answers this, and finds nothing unless it has more than the consumer had.
   await api.request(verb, { seq: (chunks.at(-1)?.seq ?? 0) + 1, next_by_subj: subject });
-  throw new UnavailableError("the object was read from a replica that is catching up");
+  throw new UnavailableError("a large payload came from a replica that is catching up");
 }
 
 /**

@@ -76,7 +76,9 @@ export function toKey(id) {
  */
 export function toId(key) {
   const token = keyToToken(key);
-  if (!hasKnownId(token)) throw new RangeError(`only the payload has the id for the key ${key}`);
+  if (!hasKnownId(token)) {
+    throw new RangeError(`the key ${key} can't be converted to an id: use the payload's id`);
+  }
   if (/^[0-9a-f]{24}$/.test(token)) return { $oid: token };
   if (/^-?[0-9]+$/.test(token)) return Number.isSafeInteger(+token) ? +token : BigInt(token);
   if (token.startsWith("s:")) return decodeURIComponent(token.slice(2));

@@ -35,7 +35,7 @@ export function startAt(seq, createdS, storedMs, floor) {
  */
 export function parsePosition(text) {
   if (!/^\d+@\d+(@\d+((@\d+){4})?)?$/.test(text)) {
-    throw new TypeError(`${JSON.stringify(text)} is not a position that this client has yielded`);
+    throw new TypeError(`${JSON.stringify(text)} is not a position that this client has returned`);
   }
   const [seq, created, stored = created, anchor, anchorNs = "0", floor = seq] = text.split("@");
   return {

@@ -34,7 +34,7 @@ def to_token(document_id: Any) -> str:
             return f"u:{text}"
         case int() | float() if not isinstance(document_id, bool) and document_id % 1 == 0:
             return str(int(document_id))
-    raise TypeError(f"no id of the type {type(document_id).__name__} is known here")
+    raise TypeError(f"an id of the type {type(document_id).__name__} is not supported")
 
 
 def to_key(document_id: Any) -> str:
@@ -63,7 +63,7 @@ def to_id(key: str) -> Any:
         return unquote(token[2:])
     if token[0] == "u":
         return {"$uuid": token[2:]}
-    raise ValueError(f"the payload has the id for the key {key}, but not this function")
+    raise ValueError(f"the key {key} can't be converted to an id: use the payload's id")
 
 
 @lru_cache(maxsize=4096)

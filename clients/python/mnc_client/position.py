@@ -43,7 +43,7 @@ class Position:
                 return cls(seq, created_s, stored_s * NS, anchor=None, floor=seq)
             case [seq, created_s]:
                 return cls(seq, created_s, created_s * NS, anchor=None, floor=seq)
-        raise ValueError(f"{text!r} is not a position; pass one that was yielded, or none")
+        raise ValueError(f"{text!r} is not a position that this client has returned")
 
     def __str__(self) -> str:
         stored_s = self.stored_ns // NS

@@ -136,9 +136,9 @@ def decode_document_id(part: str) -> object:
     try:
         document_id = _decode(part)
     except (ArithmeticError, LookupError, TypeError) as error:
-        raise ValueError("not the subject token of a document id") from error
+        raise ValueError("the subject token doesn't encode a document id") from error
     if _encode(document_id) != part:
-        raise ValueError("not the subject token of a document id")
+        raise ValueError("the subject token doesn't encode a document id")
     return document_id
 
 
