@@ -36,7 +36,7 @@ def _place(_: click.Context, __: click.Parameter, value: str | None) -> str | No
     metavar="DATABASE.COLLECTION",
     callback=_place,
     help="The collection with the earlier connector's resume tokens; a * stands for the name of "
-    "each watched collection.  [default: MONGO_RESUME_TOKENS_COLLECTION in MONGO_URI's database]",
+    "each watched collection.  [default: MONGO_RESUME_TOKENS_COLLECTION in the default database]",
 )
 @click.option(
     "--published-to",
@@ -65,7 +65,8 @@ def migrate(
     ):
         raise ConfigError(
             "MONGO_WATCH_COLLECTIONS",
-            "this command only takes names of collections in the database of MONGO_URI",
+            "this command only takes names of collections in the database of MONGO_URI, or in "
+            "MONGO_DATABASE if that is set",
             remedy="remove globs and other databases from MONGO_WATCH_COLLECTIONS while you run "
             "this command",
         )

@@ -35,8 +35,7 @@ _Command = TypeVar("_Command", bound=Callable[..., Any])
 def collection_option(help_text: str) -> Callable[[_Command], _Command]:
     """Return a decorator that adds `--collection`. The command receives the collection's key."""
     help_text += (
-        " Write DATABASE.NAME if its database isn't the one in MONGO_URI, or if its name contains "
-        "a dot."
+        " Write DATABASE.NAME if it isn't in the default database, or if its name contains a dot."
     )
     return click.option("--collection", metavar="NAME", callback=_as_key, help=help_text)
 
