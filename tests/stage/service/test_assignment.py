@@ -19,7 +19,12 @@ _NAMES = ("users", "movies", "orders")
 
 @virtual_time
 async def test_newly_assigned_collections_start_immediately_on_one_extra_change_stream():
-    """The running collection isn't interrupted, and the two change streams are merged later."""
+    """New collections start at once, without interrupting a collection that is already running.
+
+    They get one change stream for all of them, so the running collection's change stream needn't be
+    reopened first. The two are merged within two seconds, because MongoDB scans its oplog once for
+    each open change stream.
+    """
     world = World()
     async with Process(world, "users") as process:
         await trio.sleep(2)

@@ -213,10 +213,10 @@ async def test_discovery_saves_its_position_periodically_while_it_finds_nothing(
 
 @virtual_time
 async def test_discovery_saves_its_position_at_shutdown():
-    """A collection that discovery finds at the next start begins at discovery's saved position.
+    """Discovery saves its position periodically, and once more when mnc shuts down.
 
-    If that position were stale, a newly watched collection would get changes from before the
-    shutdown.
+    If a user then adds a glob and restarts mnc, the collections that now match start at that saved
+    position. With an older position, they would publish changes from before the shutdown.
     """
     world = _World()
     change = world.oplog.write("movies")
@@ -562,7 +562,12 @@ async def test_a_stalled_discovery_is_not_ready(monkeypatch):
 
 @virtual_time
 async def test_discovery_advances_its_checkpoint_even_if_each_run_is_short():
-    """Otherwise the position of a process in a crash loop would eventually leave the oplog."""
+    """Discovery saves a newer position in each of three runs that last only two seconds.
+
+    That is less than the ten seconds between its periodic saves. If short runs saved nothing, the
+    position of a process in a crash loop would eventually leave the oplog, and discovery would
+    stop.
+    """
     world = _World()
     for _ in range(3):
         elsewhere = world.oplog.write("movies")

@@ -126,7 +126,12 @@ async def test_a_slow_lane_keeps_running_when_mongodb_rejects_an_extra_change_st
 
 @virtual_time
 async def test_a_restarted_lane_catches_up_on_the_shared_change_stream_if_no_other_can_be_opened():
-    """The only change stream that MongoDB allows is reopened at the lane's older position."""
+    """A lane that fell behind during a failure catches up without a change stream of its own.
+
+    The shared change stream has moved on, so the restarted lane would normally open a second one.
+    MongoDB rejects that, so mnc reopens the shared change stream at the lane's older position. No
+    collection loses or repeats an event.
+    """
     world = World()
     async with Process(world, *_NAMES):
         await trio.sleep(1)
@@ -183,7 +188,11 @@ async def test_lanes_keep_retrying_while_mongodb_is_at_its_limit_of_change_strea
 
 @virtual_time
 async def test_fifty_new_collections_start_when_mongodb_allows_only_five_change_streams():
-    """A new collection briefly needs an extra change stream to get its initial position."""
+    """Fifty collections without a position all start within 30 s, and then publish their changes.
+
+    To get a new collection's first resume token, mnc briefly opens an extra change stream.
+    MongoDB's limit on open change streams must not keep any of the fifty from starting.
+    """
     names = [f"c{number}" for number in range(50)]
     world = World()
     world.source.stream_limit = 5

@@ -74,7 +74,11 @@ async def test_changes_made_before_a_collection_has_an_owner_are_published():
 
 @virtual_time
 async def test_an_instance_is_not_ready_until_added_collections_have_a_position():
-    """The instance becomes unready as soon as the list of watched collections changes."""
+    """Adding watched collections makes an instance unready until their start positions are saved.
+
+    A change made before that moment may never be published, so a script that waits for readiness
+    before it writes could otherwise lose its first changes.
+    """
     instance = _Instance(watched=AsyncValue(_select("users")))
     async with instance.running():
         await instance.get_ready()

@@ -103,7 +103,11 @@ async def test_a_change_stream_that_stalls_while_mongodb_takes_writes_is_reporte
 
 @virtual_time
 async def test_a_change_stream_that_hangs_while_reopening_makes_the_instance_unready(monkeypatch):
-    """The lanes were already capturing, so only stall detection can reveal the hang."""
+    """One of two collections is unassigned, and reopening their shared change stream then hangs.
+
+    The remaining lane gets no error and keeps the state `capturing`, although it publishes nothing.
+    The instance must notice that the change stream's position has stopped advancing.
+    """
     world = World()
     async with _watched(world, "users", "movies") as (process, _):
         reopened = trio.Event()
@@ -167,7 +171,12 @@ async def test_an_idle_replica_set_is_not_reported_as_stalled(monkeypatch):
 async def test_a_change_stream_that_advances_every_twenty_seconds_is_not_reported_as_stalled(
     monkeypatch,
 ):
-    """An idle shard can go twenty seconds between no-op writes while the cluster time advances."""
+    """An instance stays ready if its change stream's position advances only every twenty seconds.
+
+    mnc suspects a stall if the cluster time advances and the position doesn't. But on a sharded
+    cluster the position waits for every shard, and an idle shard advances only with its periodic
+    no-op writes, which can be twenty seconds apart.
+    """
     world = World()
     began_at = trio.current_time()
 

@@ -406,10 +406,12 @@ async def test_a_collection_that_is_recreated_and_dropped_again_during_its_clean
 
 @virtual_time
 async def test_cleaning_up_one_collection_keeps_another_checkpoint_that_discovery_has_not_seen():
-    """Deleting one dropped collection's checkpoint must not invalidate that of another collection.
+    """The cleanup of the dropped `tenant_1` doesn't discard the unpublished events of `tenant_2`.
 
-    The other checkpoint was written after discovery started, as when a lane restores it after a
-    drop of the checkpoint collection. Its unpublished events must still be published.
+    A cleanup stores a list of the collections that remain, and older checkpoints of all others
+    become obsolete. Discovery doesn't know `tenant_2`: it was dropped before the start, and its
+    checkpoint appears only later, as when a lane rewrites a deleted checkpoint. It must be on the
+    list anyway, or its events would be lost.
     """
     servers = _Servers()
     begun = Position(token=await servers.source.current_token())
@@ -428,9 +430,9 @@ async def test_cleaning_up_one_collection_keeps_another_checkpoint_that_discover
 async def test_a_second_dropped_collection_is_not_cleaned_up_until_discovery_has_advanced():
     """While discovery's change stream is stalled, mnc removes only one of two dropped collections.
 
-    Each removal of lanes and checkpoints is recorded in MongoDB, identified by discovery's
-    position. If two records had the same position, a former leader could confuse them and miss a
-    recreated collection.
+    Each cleanup is recorded in MongoDB, and discovery's position is the record's only version
+    number. A second cleanup at the same position would look like the first. A former leader could
+    then act on its outdated record, and miss the events of a recreated collection.
     """
     servers, filled = _Servers(), {"tenant_1", "tenant_2"}
 
@@ -621,8 +623,10 @@ async def test_a_cleaned_up_collection_counts_as_published_up_to_the_position_of
 async def test_a_dropped_collection_cannot_be_paused_after_an_older_mnc_has_run():
     """`mnc pause` is rejected if it can't safely recreate a dropped collection's checkpoint.
 
-    The position for that checkpoint comes from discovery's record of removed collections. Versions
-    up to commit `522cdc0` don't update the record, so it is outdated after one has run.
+    The pause is stored in a new checkpoint, which starts at discovery's position. That is safe only
+    if discovery's record of removed collections is current, and so shows that nothing before that
+    position is unpublished. Versions up to commit `522cdc0` advance the position without updating
+    the record, so after a downgrade the new checkpoint could skip events.
     """
     servers = _Servers()
     async with servers.instance():
@@ -693,8 +697,10 @@ async def test_a_slow_command_does_not_overwrite_the_checkpoint_of_a_recreated_c
 async def test_a_dropped_collection_is_not_republished_after_all_checkpoints_are_lost():
     """A recreated collection's old events aren't repeated, even with no checkpoint or marker left.
 
-    mnc removed both after the drop, and a database drop then deletes discovery's checkpoint too.
-    Discovery resumes from the stream's remaining markers, and must pick up only the new insert.
+    A collection is dropped, and mnc removes its checkpoint and marker. While mnc is down, a
+    database drop deletes discovery's checkpoint too, and an insert recreates the collection.
+    Discovery must resume from the markers that remain in the stream. The old events are still in
+    the oplog, but only the changes that the stream never had may be published.
     """
     servers = _Servers()
     async with servers.instance():
@@ -903,5 +909,9 @@ async def _play(seed):
 
 @pytest.mark.parametrize("seed", seeds(6, soak=500))
 def test_random_drops_renames_and_failovers_publish_every_change_exactly_once(seed):
-    """Stalled instances wake up at random, and no dropped collection keeps a checkpoint."""
+    """Collections are written, dropped and renamed at random, while instances freeze and wake up.
+
+    A frozen instance is replaced, and later continues as if it were still the owner. It must cause
+    no duplicates. In the end all collections are dropped, and their checkpoints must be gone.
+    """
     run_in_virtual_time(_play, seed)

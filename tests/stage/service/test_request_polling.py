@@ -115,9 +115,11 @@ async def test_pause_and_resume_take_effect_at_the_next_poll():
 async def test_a_pause_written_directly_to_a_checkpoint_is_found_by_the_periodic_scan(
     others, within_s
 ):
-    """Earlier versions of mnc store a request without notifying the running instances.
+    """A pause takes effect even if it is only written to the collection's checkpoint.
 
-    Once the pause is known, its removal is noticed at the next poll.
+    `mnc pause` also updates one document that the instances poll, but earlier versions of mnc
+    don't. The slower scan of all checkpoints finds such a pause. From then on each poll reads that
+    checkpoint, so removing the pause takes effect within seconds.
     """
     async with _Connector(others).running() as it:
         it.edit({"$set": {PAUSED: new_pause()}})

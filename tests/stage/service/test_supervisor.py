@@ -180,7 +180,12 @@ async def test_a_permanent_error_of_one_collection_leaves_the_others_running(err
 @pytest.mark.parametrize("others", [1, 2])
 @virtual_time
 async def test_an_unreadable_event_stops_only_its_own_collection(others):
-    """Collections on the same change stream restart only until the faulty one is identified."""
+    """An event that is too large to read fails the change stream that several collections share.
+
+    At first all their lanes restart, because mnc doesn't know whose event it is. Within five
+    seconds, only the lane with that event keeps failing, and the others publish without further
+    restarts.
+    """
     world = World()
     quiet = [f"c{number}" for number in range(others)]
     async with Process(world, "users", *quiet) as process:
@@ -311,7 +316,12 @@ async def test_a_failing_nats_stream_delays_only_its_own_collections(when, error
 
 @virtual_time
 async def test_an_instance_stays_unready_during_slow_restarts_of_a_failing_lane():
-    """The instance becomes ready only when the event that caused the failure is published."""
+    """A lane that keeps failing on one event never makes its instance look ready in between.
+
+    MongoDB is slow here, so each restart runs for seconds without an error before it reaches that
+    event again. If that counted as a recovery, readiness would flap. The instance becomes ready
+    once NATS accepts the event.
+    """
     world = World(source=FakeSource(latency=lambda: 1.5))
     async with Process(world, "users") as process:
         await trio.sleep(10)
@@ -382,9 +392,12 @@ async def test_the_policy_for_lost_oplog_history_applies_per_collection():
 
 @virtual_time
 async def test_a_switch_to_another_mongodb_cluster_is_detected_even_for_an_idle_collection():
-    """The checkpoint remembers the collection's last event, which the other cluster's oplog lacks.
+    """An idle collection stops with a lost position if MONGO_URI now points to another cluster.
 
-    After one start with MONGO_ON_HISTORY_LOST=now, later starts accept the new cluster.
+    An idle collection's position is only a time, at which any cluster could resume, so mnc would
+    silently mix the changes of two clusters. The checkpoint therefore also names the collection's
+    last event, which the other oplog lacks. After one start with MONGO_ON_HISTORY_LOST=now, later
+    starts accept the new cluster.
     """
     world = World()
 

@@ -1,4 +1,8 @@
-"""The service runs the background tasks whose effects no invariant covers."""
+"""A simulated cluster runs its background tasks, such as status, heartbeats and notices.
+
+The random simulations in test_sequences.py check what is published and that the cluster recovers.
+They wouldn't notice if one of these tasks never ran.
+"""
 
 import json
 

@@ -1,4 +1,8 @@
-"""Three instances of the real service keep the invariants, whatever happens to them."""
+"""Three real instances run on simulated servers, through crashes, freezes and outages.
+
+The invariants, in invariants.py, say what must hold regardless: for example, each change is stored
+once and in order, and no marker goes back to an earlier position.
+"""
 
 import subprocess
 import sys

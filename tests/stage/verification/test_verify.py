@@ -275,7 +275,12 @@ def _later(token, seconds):
 )
 @virtual_time
 async def test_verify_times_out_on_a_stalled_snapshot_or_rewind(state, name, backfill):
-    """The change stream position keeps advancing meanwhile, which must not count as progress."""
+    """`mnc verify` gives up if a snapshot or rewind that it waits for makes no progress for 60 s.
+
+    Before it reports a document as missing, `mnc verify` waits for a running snapshot or rewind,
+    which may still publish that document. Here only the marker's resume token advances. If that
+    counted as progress, the command would never end.
+    """
 
     def positions(first):
         tokens = (_later(first, seconds) for seconds in count(1))
@@ -303,7 +308,11 @@ async def test_verify_waits_for_a_slow_snapshot_that_makes_progress(state):
 
 @virtual_time
 async def test_verify_times_out_on_a_snapshot_that_keeps_restarting(state):
-    """The snapshot's document count keeps changing, but never exceeds its earlier maximum."""
+    """`mnc verify` stops waiting for a snapshot that starts over again and again.
+
+    The snapshot's count of published documents cycles through 0, 1 and 2. Only a new maximum counts
+    as progress. If any change of the count did, the command would wait forever.
+    """
 
     def positions(first):
         return (Position(token=first).begin(Snapshot(first, documents=n % 3)) for n in count())

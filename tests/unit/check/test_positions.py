@@ -158,10 +158,12 @@ def test_an_unusable_position_is_only_a_warning_after_mnc_forget(age_s):
 
 
 def test_a_lost_position_from_another_mongodb_needs_an_explicit_recovery_setting():
-    """A marker is older than the oplog, and was written by the connector of another MongoDB.
+    """`mnc check` predicts whether mnc may replace a marker that another connector wrote.
 
-    MONGO_ON_HISTORY_LOST=snapshot lets mnc replace that marker, so `mnc check` only warns.
-    MONGO_SNAPSHOT=when_needed only covers the connector's own markers, so `mnc check` reports a
+    The marker's position is older than the oplog, and the marker names another checkpoint
+    collection, so it may come from another MongoDB cluster. With MONGO_ON_HISTORY_LOST=snapshot,
+    mnc replaces the marker, so `mnc check` only warns. MONGO_SNAPSHOT=when_needed recovers only
+    from the connector's own markers, so the collection would stop, and `mnc check` reports a
     problem.
     """
     markers = {"users": _marker(_at(_MONTH_S), "shop", checkpoints_id="other")}

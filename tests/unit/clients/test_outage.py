@@ -1,4 +1,7 @@
-"""The application owns the NATS connection, so the client only reconnects if it is dead."""
+"""The Python client forces a reconnect of the application's NATS connection only if it is dead.
+
+The application may use that connection for other work, which a needless reconnect would disrupt.
+"""
 
 import asyncio
 from types import SimpleNamespace

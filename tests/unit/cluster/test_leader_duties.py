@@ -255,7 +255,11 @@ def test_the_time_a_member_is_unresponsive_accumulates_across_leader_terms():
 
 @pytest.mark.parametrize("timeout_s", [0.2, 0.5, 1.0, 2.0, 5.0])
 def test_raft_timing_is_derived_from_the_election_timeout_setting(timeout_s):
-    """RAFT_ELECTION_TIMEOUT_S spans at least eight heartbeats, and a tick is at most 125 ms."""
+    """Raft counts time in ticks, which add up to exactly RAFT_ELECTION_TIMEOUT_S for an election.
+
+    The timeout spans at least eight heartbeats, so a few late ones cause no election. Even with a
+    long timeout, a tick lasts at most 125 ms.
+    """
     timing = Timing.of(timeout_s)
     assert timing.tick_s * timing.raft.min_election_ticks == pytest.approx(timeout_s)
     assert timing.raft.min_election_ticks >= 8 * timing.raft.heartbeat_ticks
@@ -320,7 +324,11 @@ def test_splitting_a_large_assignment_command_does_not_change_the_resulting_owne
 
 
 def test_a_follower_is_stalled_if_its_log_is_behind_and_not_advancing():
-    """A follower that is merely slow isn't stalled, even if it never catches up."""
+    """The leader measures how long a Raft follower has lacked committed entries without progress.
+
+    Members learn of their collections from the log, so a stuck follower wouldn't publish one that
+    is assigned to it. A follower that is merely slow isn't stalled, even if it never catches up.
+    """
     stalls = FollowerStallWatch()
     for turn in range(10):
         stalls.note({_A: 20, _B: 3, _C: turn}, commit_index=20, turn=turn)

@@ -44,7 +44,12 @@ def problem(tmp_path):
     ],
 )
 def test_an_error_does_not_reveal_a_secret_that_is_nested_in_another_setting(problem, toml, secret):
-    """A secret is easily misplaced, as TOML puts every line below a table header into the table."""
+    """The error about an invalid setting doesn't quote a password that ended up inside its value.
+
+    TOML puts every line below a table header into that table, so a password that a user appends to
+    the file can become part of another setting. Quoting that setting would put the password in the
+    log.
+    """
     said = problem(toml.replace("SECRET", f'{secret} = "{_VALUE}"'))
     assert not [word for word in ("correct", "horse", "battery") if word in said]
 
@@ -61,7 +66,11 @@ def test_the_error_for_a_setting_in_the_wrong_toml_table_helps_to_locate_it(prob
     ["3000 NATS_PASSWORD=horse", "mongodb://h/shop?tlsCertificateKeyFilePassword=horse"],
 )
 def test_an_error_does_not_reveal_a_secret_in_the_wrong_variable(problem, value):
-    """An env file may lack a line break, or a URI may be assigned to the wrong setting."""
+    """The error about an invalid HTTP_PORT doesn't quote a password that is part of the value.
+
+    A missing line break in an env file gives a value such as `3000 NATS_PASSWORD=horse`. A URI with
+    a password may also be assigned to the wrong variable.
+    """
     assert "horse" not in problem(HTTP_PORT=value)
 
 

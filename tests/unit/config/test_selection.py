@@ -317,7 +317,11 @@ def test_a_config_section_that_matches_no_watched_collection_causes_a_warning(
     ],
 )
 def test_globs_overlap_if_a_collection_could_match_both(one, other, overlap):
-    """The result depends only on the patterns, not on which collections exist."""
+    """`audit_*` and `*_log` overlap, whether or not a collection such as `audit_log` exists yet.
+
+    mnc uses this comparison, for example, to warn about a `[[collections]]` section that can't
+    match any watched collection.
+    """
     assert can_overlap([one], [other], home="shop") is overlap
     assert can_overlap([other], [one], home="shop") is overlap
 

@@ -142,7 +142,11 @@ def test_a_resume_token_keeps_its_type_bits():
 
 
 def test_an_overlong_resume_token_is_hashed_to_form_the_message_id():
-    """A token longer than TOKEN_LIMIT gives a message id of the form `sha256:<digest>`."""
+    """A resume token of more than 512 characters gives the message id `sha256:<digest>`.
+
+    The message id is normally the token itself. But a token contains the document's `_id`, so it
+    can be too large for a NATS header.
+    """
     longest = DATA.ljust(TOKEN_LIMIT, "0")
     assert encode(change_event(_id={"_data": longest})).message_id == longest
     event = encode(change_event(_id={"_data": longest + "0"}))
@@ -283,7 +287,11 @@ def test_the_document_payload_format_publishes_the_plain_document():
 
 @given(st.integers(0, 2**32 * 1000))
 def test_the_cloudevents_time_header_is_exact_to_the_millisecond(ms):
-    """The encoder holds the time as a float, which is often just below the true millisecond."""
+    """The header `ce-time` equals the event's `wallTime`, for any time.
+
+    The encoder holds the time as a float, which is often just below the true millisecond.
+    Truncating that float would make the header one millisecond too early.
+    """
     wall_time = from_millis(ms)
     _, headers = in_form(change_event(wallTime=wall_time))
     assert headers["ce-time"] == rfc3339(wall_time)

@@ -110,7 +110,11 @@ def test_a_hidden_path_with_an_array_index_hides_only_that_element():
 
 
 def test_a_hidden_path_also_hides_fields_with_literal_dots_in_their_names():
-    """MongoDB allows a field named `a.b`, which looks just like a nested path in an update."""
+    """Excluding `a.b` removes both the field `b` inside `a`, and a field that is named `a.b`.
+
+    MongoDB allows dots in field names, and an `updateDescription` writes both fields as `a.b`. mnc
+    hides both, so that the value that the user meant can't leak.
+    """
     documents = [{"a.b": _SECRET}, {"a": {"b": _SECRET}}, {"a.b.c": _SECRET}, {"a": {"b.c": [1]}}]
     for document in documents:
         assert _document({"n": 1, **document}, a__b=Exclude()) in ({"n": 1}, {"n": 1, "a": {}})

@@ -235,7 +235,12 @@ def _assert_written_like_python(event, encoders=_ENCODERS):
 
 
 def test_c_and_python_encoders_agree_on_doubles_of_every_magnitude():
-    """Each exponent uses a different scaling factor, and powers of two are a rounding edge case."""
+    """The C encoder writes the same digits as Python for doubles with each possible exponent.
+
+    It converts a double to decimal with a table of powers of ten, so a wrong entry would corrupt
+    only the numbers of one magnitude. The test includes powers of two, which are a special case in
+    rounding.
+    """
     rng = Random(0)
     fractions = [0, 1, 2, 2**52 - 1, *[rng.getrandbits(52) for _ in range(4)]]
     bits = [exponent << 52 | fraction for exponent in range(2048) for fraction in fractions]
@@ -272,7 +277,12 @@ _reference_fields = st.dictionaries(
 
 @given(_reference_fields, st.sampled_from(["a", "b", "d", "_id", None]), st.sampled_from(_PARTLY))
 def test_c_and_python_encoders_agree_on_documents_that_resemble_a_dbref(fields, name, encoder):
-    """Python reorders the fields of a DBRef, and doesn't resolve field paths inside a DBRef."""
+    """Documents with fields such as `$ref` and `$id` give the same message in both encoders.
+
+    PyMongo decodes such a document to a DBRef object instead of a dict. That reorders its fields,
+    and a `{field:PATH}` in the subject finds nothing inside it. The C encoder reads raw BSON, so it
+    must leave these cases to Python, or messages would depend on whether it is installed.
+    """
     _assert_same(_reply(_event({name: fields} if name else fields)), encoder)
 
 
