@@ -67,7 +67,11 @@ def test_a_lost_nats_quorum_is_reported_and_loses_no_event(deploy, start_own_nat
 
 
 def test_moving_the_stream_to_another_node_is_not_reported_as_a_full_disk(deploy, start_own_nats):
-    """NATS can drop messages during the move. mnc resends them and logs no disk problem."""
+    """NATS can drop messages while a stream moves between nodes, and mnc must resend them.
+
+    A full disk also makes publishing fail, but a log line that blamed the disk for the move would
+    mislead the operator.
+    """
     cluster = NatsCluster(start_own_nats)
     deployment = deploy(nats_server=cluster)
     connector = deployment.start_ready()

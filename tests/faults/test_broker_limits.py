@@ -92,9 +92,11 @@ def test_a_crash_of_a_full_nats_server_causes_no_loss_or_duplicates(deploy, star
 def test_a_leader_crash_in_a_full_nats_cluster_causes_no_loss_or_duplicates(
     deploy, start_own_nats, kind, replicas
 ):
-    """The stream's leader is killed as soon as a storage limit is reached.
+    """The NATS node that leads the stream is killed as soon as a storage limit is reached.
 
-    A stream with one replica is tested too, because it fails like a stream on a single server.
+    At a limit, nats-server may store only part of an atomic batch, yet a consumer must receive
+    every event exactly once. The stream has three replicas or one, because even in a cluster, a
+    stream with one replica fails in the same ways as on a single server.
     """
     config, settings = _limit(kind, replicas)
     servers = NatsCluster(start_own_nats, extra_config=config)

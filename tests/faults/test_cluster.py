@@ -91,9 +91,10 @@ def test_a_rolling_change_of_the_default_database_causes_no_loss_or_duplicates(
 ):
     """MONGO_DATABASE is changed and changed back, while the same collections stay watched.
 
-    The cluster has to start a new Raft log each time, because a name such as `orders` in the old
-    log would now mean another database's collection. After the change back, the original log is
-    unusable too: the stream has since recorded newer owners of the collections.
+    Raft's log omits the default database from names, so after a change, `orders` in the log would
+    mean another collection. The cluster must therefore start a new log. It can't return to the
+    original log after the change back either: the stream has since recorded newer owners, so the
+    owners in that log would be fenced out and publish nothing.
     """
     deployment = deploy(mongod=start_own_mongod(), collections=("orders", "leads"))
     deployment.settings |= {"MONGO_DATABASE": "shop", "MONGO_WATCH_COLLECTIONS": before}

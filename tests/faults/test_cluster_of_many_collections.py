@@ -68,10 +68,10 @@ def test_a_cluster_with_many_collections_survives_failovers_and_a_wiped_disk(  #
 ):
     """No event is lost or duplicated when the leader is killed twice and once loses its disk.
 
-    The wiped instance needs the Raft snapshot, which lists so many collections that it exceeds
-    NATS' `max_payload`. The small variant of this test has a long election timeout, because it
-    shares its machine. The full-size variant uses the default and reports the number of elections,
-    ideally three.
+    To rejoin, the wiped instance needs the Raft snapshot, which lists so many collections that it
+    exceeds NATS' `max_payload`. The small variant has a long election timeout, because other tests
+    load the same machine. The full-size variant uses the default and reports the number of
+    elections, ideally three: one at the start and one after each kill.
     """
     names = [f"{_PREFIX}{uuid4().hex}" for _ in range(count)]
     busy, woken = names[: count // 100], names[-_WOKEN:]

@@ -82,7 +82,12 @@ def paused_in_a_yield(collection):
 @pytest.mark.skipif(is_sharded(), reason="a mongos doesn't pass fail points on to its shards")
 @pytest.mark.parametrize("harm", [rename_away, drop_collections, drop_database])
 def test_a_write_aborted_by_a_drop_or_rename_has_its_committed_changes_published(deploy, harm):
-    """A fail point pauses a write between documents while its collection is dropped or renamed."""
+    """A write to many documents can fail halfway, and the changes that it did make are published.
+
+    A fail point pauses such a write between two documents, while the collection is dropped or
+    renamed. The application gets an error, but MongoDB doesn't undo the earlier changes, so
+    consumers must receive them.
+    """
     deployment = deploy(MONGO_FULL_DOCUMENT="off")  # or a lookup could pause instead of a write
     deployment.start_ready()
     name = deployment.collections[0]

@@ -105,10 +105,11 @@ def test_crashes_while_large_payloads_are_uploaded_cause_no_loss_or_duplicates(
 def test_documents_with_very_long_ids_are_published_once_across_crashes(
     deploy, start_own_nats, seed, rounds
 ):
-    """A resume token embeds the `_id`, up to 2.6 MB here, yet the checkpoint must stay small.
+    """Ids of up to 2.6 MB are published exactly once, and the checkpoint stays small.
 
-    MongoDB can't report ids above about 2.7 MB, because its 16 MiB reply holds the id twice as is
-    and twice in hex.
+    A resume token embeds the document's `_id`, so the checkpoint can't simply store the whole
+    token. The ids are near the largest that a change stream can return, about 2.7 MB: a reply is
+    limited to 16 MiB, and holds the id twice as is and twice in hex, six times its size in total.
     """
     rng = random.Random(seed)
     deployment = deploy(nats_server=start_own_nats())

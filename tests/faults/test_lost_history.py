@@ -142,9 +142,10 @@ def test_recovery_from_a_nats_restore_needs_no_oplog_from_before_the_backup(
 ):
     """After NATS is restored from a backup, mnc republishes the event that came after the backup.
 
-    The collection's previous event is so old that it has left the oplog, so mnc must resume from
-    just before the lost event instead. This also works if the backup holds neither events nor a
-    marker of that collection.
+    The restored marker points to the collection's previous event, which has left the oplog, so
+    resuming there would stop the collection. But the checkpoint records that nothing changed
+    between the two events, so mnc can safely resume just before the lost one. This also works if
+    the backup holds neither events nor a marker of that collection.
     """
     server = start_own_nats()
     deployment = deploy(mongod=forgetful, nats_server=server, collections=["users", "movies"])

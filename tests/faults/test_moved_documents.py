@@ -104,9 +104,10 @@ def test_a_document_that_moves_when_it_first_gets_a_shard_key_stays_in_the_kv_bu
 ):
     """MongoDB reports a move between shards as an insert and a delete of the same `_id`.
 
-    Here the document had no shard key before, so the delete looks like one from an unsharded
-    collection. mnc must still publish it as a replace, so that the KV bucket keeps the document.
-    Real deletes are published unchanged.
+    mnc publishes that delete as a replace, or the KV bucket that mirrors the collection would lose
+    the document. mnc normally recognizes a possible move by the shard key in the delete event. Here
+    the document had no shard key before the move, so the event has only the `_id`, and mnc must
+    still recognize the move. Real deletes are published unchanged.
     """
     deployment = deploy(mongod=cluster, collections=("users", "movies"), **_BUCKET)
     shard_users(cluster, deployment)
@@ -211,8 +212,9 @@ async def test_a_bulk_lookup_does_not_confuse_documents_with_the_same_id(cluster
 def test_moves_between_shards_are_captured_through_a_load_balancer(cluster, deploy):
     """A load balancer alternates mnc's connections between two mongos routers.
 
-    mnc runs an extra query for documents that move between shards. Capture must not fail, although
-    the change stream's cursor exists on only one of the routers.
+    To tell a move between shards from a delete, mnc queries the document between two reads of the
+    change stream. The stream's cursor exists on only one router, so the next read would fail if
+    that query made mnc switch connections.
     """
     deployment = deploy(mongod=cluster, collections=("users",), **_BUCKET)
     name = shard_users(cluster, deployment)
@@ -290,9 +292,10 @@ def test_moved_documents_are_published_even_if_the_pipeline_output_exceeds_16_mi
 
 
 def test_a_delete_event_from_a_dropped_database_does_not_stop_capture(cluster, deploy):
-    """`mnc` queries the mongos to distinguish a delete from a move to another shard.
+    """`mnc` publishes a delete although the document's database was dropped before mnc read it.
 
-    Before MongoDB 8.0, that query fails if the database has been dropped since.
+    MongoDB also emits a delete when a document moves to another shard, so mnc queries whether the
+    document still exists. Before MongoDB 8.0, that query fails if the database is gone.
     """
     deployment = deploy(mongod=cluster, collections=("users",))
     leaving = deployment.client[f"{deployment.database}_leaving"]

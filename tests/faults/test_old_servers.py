@@ -115,8 +115,9 @@ def test_leader_failures_in_a_cluster_of_old_nats_servers_cause_no_loss_or_dupli
 ):
     """The stream's leader is killed or frozen, and sometimes the connector crashes as well.
 
-    The duplicate window is 10 s, because with 100 ms the replicas of this NATS version can stop
-    following their leader.
+    Most tests use a duplicate window of 100 ms, so that deduplication can't hide a mistake. This
+    test uses 10 s, because with 100 ms the replicas of this old NATS version can stop following
+    their leader.
     """
     rng = random.Random(1)
     cluster = NatsCluster(start_own_nats, versions=[_OLDER[-1]] * len(NODES))

@@ -40,9 +40,11 @@ def _insert(deployment, *names):
 def test_a_stale_leader_causes_no_duplicates_after_dropped_collections_are_cleaned_up(
     deploy, tmp_path
 ):
-    """The leader is frozen while collections are dropped and their checkpoints are deleted.
+    """A frozen mnc leader wakes up after collections were dropped and recreated without it.
 
-    The collections are then recreated and the old leader wakes up. Each event is stored once.
+    Meanwhile, the other instances have deleted the checkpoints and markers of the dropped
+    collections, so those no longer show what was published. The old leader, which still has its
+    outdated positions, must not publish any event a second time.
     """
     tenants = [f"tenant_{number}" for number in range(6)]
     deployment = deploy(collections=tenants, MONGO_WATCH_COLLECTIONS="tenant_*")
@@ -121,7 +123,12 @@ def test_a_dropped_collection_keeps_its_warnings_and_accepts_commands_after_clea
 
 
 def test_commands_reject_a_misspelt_collection_but_accept_a_dropped_one(deploy, tmp_path):
-    """Neither collection exists, but a typo must fail, as in `mnc pause ordres && migrate`."""
+    """Commands distinguish a dropped collection from a name that never existed.
+
+    Both names match the watched glob, and neither has a checkpoint. The typo must fail, or a script
+    such as `mnc pause ordres && migrate` would continue with nothing paused. The dropped
+    collection's name must still work, because the collection may be recreated.
+    """
     deployment = deploy(collections=["tenant_1"], MONGO_WATCH_COLLECTIONS="tenant_*")
     connector = deployment.start_ready()
     for name in ("tenant_2", "tenant_1"):

@@ -380,7 +380,12 @@ def test_mnc_waits_if_the_only_member_that_matches_its_read_preference_lags(clus
 def test_pre_images_that_a_resynced_primary_lacks_are_read_from_other_members(
     cluster, deploy, images, is_synced_before
 ):
-    """An initial sync copies neither the older oplog nor the pre-images to the member."""
+    """`mnc` catches up after a member that was rebuilt by an initial sync has become the primary.
+
+    An initial sync copies neither the older oplog nor the pre-images, so the new primary lacks them
+    for changes that mnc hasn't read yet. Unless mnc reads from another member, the collection would
+    stop, or events would lack `fullDocumentBeforeChange`.
+    """
     deployment = deploy(mongod=cluster, collections=("users",))
     options = {"changeStreamPreAndPostImages": {"enabled": True}}
     users = deployment.db.create_collection("users", **options)

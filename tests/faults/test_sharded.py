@@ -55,10 +55,11 @@ def _wait_stored(deployment, *ids):
 
 
 def test_capture_through_a_mongos_resumes_after_a_connector_restart(cluster, deploy):
-    """On a restart, mnc checks that MongoDB's history still contains the last published event.
+    """A restart behind a mongos must not be mistaken for a restore of MongoDB from a backup.
 
-    A mongos returns a resume token that is later than that event's own. The difference must not
-    make the check fail.
+    To detect a restore, mnc checks at startup that MongoDB still has the last published event. A
+    mongos returns that event in a reply whose resume token is later than the event's own. If the
+    difference failed the check, the collection would stop although nothing was lost.
     """
     deployment = deploy(mongod=cluster)
     other = f"{deployment.database}_crm"  # without checkpoints, whose events would follow
@@ -76,8 +77,9 @@ def test_capture_through_a_mongos_resumes_after_a_connector_restart(cluster, dep
 def test_new_collections_in_a_sharded_cluster_are_captured_promptly(cluster, deploy):
     """Four new collections match the watched glob, and their first events must arrive quickly.
 
-    mnc must start each collection without an extra search of the oplog, which would take 10 s per
-    collection on a sharded cluster.
+    Every shard reports an event about a whole collection, such as a new index, so mnc searches the
+    oplog to publish only the first report. If mnc also ran that search for the events by which it
+    discovers collections, each new collection would take 10 s to start.
     """
     deployment = deploy(mongod=cluster, collections=("orders_*",))
     deployment.start_ready()

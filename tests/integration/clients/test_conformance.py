@@ -205,8 +205,10 @@ def test_an_update_without_a_post_image_is_not_reported_as_a_delete(
 ):
     """With MONGO_FULL_DOCUMENT=whenAvailable, an update can lack a document that still exists.
 
-    The client libraries raise an error, whether they read the whole collection or one partition. A
-    client that starts after the setting is back to `updateLookup` delivers the update as a no-op.
+    Treating that update as a delete would remove the document downstream. So the client libraries
+    raise an error, whether they read the whole collection or one partition of its subjects. The
+    clients know only mnc's current settings: once the setting is back to `updateLookup`, a new
+    client delivers the same update with the action `none` (nothing to apply).
     """
     subjects = "{stream}.{collection}.{partition:2}.{operation}.{id}"
     stream = LinkedStream(start_own_nats, deploy, NATS_SUBJECT=subjects)
@@ -426,7 +428,12 @@ def test_a_collection_name_may_be_qualified_with_the_default_database(linked, co
 def test_a_consumer_with_a_database_qualified_collection_name_can_start_before_mnc(
     unlinked, deploy, consume
 ):
-    """The client can't know the default database until mnc has started, so it warns and waits."""
+    """A client that is given the name `shop.users` receives changes once mnc has started.
+
+    If `shop` is mnc's default database, subjects call the collection just `users`. The client can't
+    know the default database until mnc has started, so it warns and waits instead of reading the
+    wrong subjects forever.
+    """
     deployment = deploy(
         nats_server=unlinked.nats, collections=["users"], make_stream=False, NATS_STREAM_NAME="cs"
     )
@@ -655,9 +662,11 @@ def test_a_client_continues_after_its_jetstream_consumer_has_expired(start_own_n
 
 
 def test_clients_work_when_max_consumers_allows_only_one_consumer_each(start_own_nats, consume):
-    """A client library normally uses one JetStream consumer for events and another for the marker.
+    """Three clients work on a stream with `max_consumers=3`, although each normally needs two.
 
-    If the stream has no room for the second, the client briefly gives up the first.
+    A client library reads events through one JetStream consumer. When idle, it reads the marker
+    through a second consumer, to check that it hasn't missed the collection's last event. If the
+    stream has no room for the second consumer, the client briefly gives up the first.
     """
     stream = UnlinkedStream(start_own_nats, config={"max_consumers": 3})
     stream.insert([1])
@@ -780,7 +789,11 @@ def test_the_removal_of_one_unread_message_is_an_error(linked, consume):
 def test_a_message_purged_while_a_new_consumer_reads_its_backlog_is_reported_as_lost(
     linked, consume
 ):
-    """A new consumer tolerates gaps that predate its start, but not gaps that appear later."""
+    """An unread event is purged after a client without a saved position has started to read.
+
+    Events that were removed before the client's first start don't count as lost. This event was
+    still in the stream at that start, so the client libraries must raise an error.
+    """
     linked.insert(range(1100))  # more than one pull
     consumers = consume(linked.nats).read(1)
     linked.ask("STREAM.PURGE.cs", {"filter": "cs.users.*.1099"})
@@ -789,7 +802,11 @@ def test_a_message_purged_while_a_new_consumer_reads_its_backlog_is_reported_as_
 
 
 def test_the_loss_of_the_last_event_is_an_error(linked, consume):
-    """The client can't rely on a later event to reveal the gap, because none may ever come."""
+    """The client libraries notice that a collection's newest event was purged before they read it.
+
+    A gap normally shows in the next event, whose `Mnc-Previous` header points to the missing one.
+    Here no further event comes, so the clients must find the gap through the collection's marker.
+    """
     linked.limit(max_age=15 * 10**9)  # so that quiet consumers check every three seconds
     linked.insert([1])
     paused = consume(linked.nats).read(1)
@@ -867,7 +884,12 @@ def test_an_idle_consumer_advances_its_position_past_the_events_of_other_collect
 
 
 def test_removing_messages_that_were_already_read_is_not_reported_as_a_loss(linked, consume):
-    """A consumer may be away for longer than `max_age` if its collection doesn't change."""
+    """A client continues after all events that it has read were purged or have expired.
+
+    Its saved position is then older than the stream's `max_age`, which normally means that unread
+    events may have expired. But the collection hasn't changed meanwhile, so reporting a loss would
+    make the application reload its data for nothing.
+    """
     linked.insert([1, 2])
     paused = consume(linked.nats).read(2)
     positions = [each.position for each in paused]
@@ -923,7 +945,12 @@ def test_superseded_versions_in_a_compacted_stream_are_not_reported_as_lost(link
 def test_discarding_a_dead_letter_that_was_already_read_is_not_reported_as_a_loss(
     unlinked, consume
 ):
-    """A consumer of dead letters continues even if every message it has read has been purged."""
+    """A client that reads dead letters continues after all that it has read were purged.
+
+    For events, the client libraries would report a loss, because the purge may have removed unread
+    ones too. For dead letters, that would be a false alarm, because operators routinely discard
+    them.
+    """
     unlinked.limit(subjects=["cs.>", "cs_position.*", "cs_deadletter.*"])
     publish_message(unlinked.nats.url, "cs_deadletter.users")
     monitor = partial(consume, unlinked.nats, user="admin", subject="cs_deadletter.>")

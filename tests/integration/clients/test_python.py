@@ -98,7 +98,12 @@ def test_the_changes_before_an_unreadable_one_are_delivered(url):
 def test_a_purge_while_a_new_consumer_reads_its_backlog_is_reported_as_lost_changes(
     arrivals, url, monkeypatch
 ):
-    """A new consumer tolerates gaps that predate its start, but not gaps that appear later."""
+    """An unread delete event is purged after a Python client without a saved position has started.
+
+    Events that were removed before the client's first start don't count as lost, but this one does:
+    the application would keep the deleted document. The client notices that its backlog is shorter
+    than JetStream first counted, even if new messages arrive meanwhile.
+    """
     monkeypatch.setattr("mnc_client.session._PULL_MESSAGES", 2)
     for subject in ("insert.1", "insert.2", "insert.3", "insert.4", "delete.1"):
         publish_message(url, f"cs.users.{subject}")

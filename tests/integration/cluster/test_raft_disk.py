@@ -140,7 +140,12 @@ def test_opening_the_storage_flushes_the_write_ahead_log_into_the_database(folde
 
 @pytest.mark.parametrize("killed", [False, True])
 def test_a_deleted_storage_file_is_detected(folder, killed):
-    """Loading fails if the database, its write-ahead log or the save counter file is missing."""
+    """Raft's storage refuses to load if any of its files is missing.
+
+    The files are the SQLite database, its write-ahead log, and a counter of saves that reveals
+    whether the database is up to date. A node that started with lost state could vote twice in one
+    term.
+    """
     if not killed:
         Storage.open(folder).close()
     for file in sorted(folder.iterdir()):

@@ -48,7 +48,11 @@ async def _wait_foreign(instance, *, hears=None):
 
 
 async def test_a_killed_peer_is_reported_as_unreachable_but_a_frozen_peer_is_not(nats_server, join):
-    """NATS notices a closed connection at once, but only a timeout reveals a frozen process."""
+    """NATS' "no responders" reply reveals a killed instance at once, which speeds up failover.
+
+    A frozen instance is still subscribed, so it causes no such reply. Only Raft's timeout detects
+    it.
+    """
     with start_child(nats_server.url, join.cluster, _B) as child:
         a = await join(_A)
         await trio.sleep(_PAST_SETTLING_S)
@@ -86,7 +90,12 @@ async def _wait_renewed(instance, *, since_s):
 
 
 async def test_no_peer_is_reported_as_unreachable_right_after_a_reconnect(start_own_nats, join):
-    """After NATS restarts, the other instances get one second to reconnect too."""
+    """For one second after reconnecting to NATS, an instance reports no peer as unreachable.
+
+    A peer counts as unreachable when NATS answers a message to it with "no responders". After a
+    NATS restart, that also happens for healthy peers that haven't resubscribed yet, which could
+    cause a needless failover.
+    """
     server = start_own_nats(jetstream=False)
     a = await join(_A, server.url)
     await a.wait_unreachable(_B)

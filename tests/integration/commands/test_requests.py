@@ -87,10 +87,11 @@ def test_a_collection_stays_paused_when_mnc_switches_back_to_a_previous_stream(
 
 @pytest.mark.short_timers("retries")
 def test_a_rewind_publishes_the_changes_skipped_by_deleting_a_damaged_checkpoint(deploy):
-    """Deleting a damaged checkpoint restarts a collection without a marker from the current time.
+    """The advice in the error about a damaged checkpoint recovers the skipped changes.
 
-    Changes made before the deletion are skipped. The error message recommends `mnc rewind` to
-    publish them, and the test follows that advice.
+    The collection has no marker, so once the operator deletes the checkpoint, mnc has no position
+    and starts from the current time. That skips an earlier insert, which the recommended
+    `mnc rewind` must publish.
     """
     deployment = deploy(collections=["users"])
     assert deployment.start_ready().terminate() == 0

@@ -162,7 +162,12 @@ def test_a_collections_dead_letters_are_found_after_the_default_database_has_cha
 
 @pytest.mark.usefixtures("three_defaults")
 def test_discarding_the_dead_letters_of_one_collection_keeps_those_of_other_collections(run):
-    """A collection of the same name in another database may even share their subject."""
+    """`mnc dead-letters discard` selects dead letters by their database, not just their subject.
+
+    Subjects omit the default database, which has changed from `shop` to `crm` and back. So dead
+    letters of `shop.users` and `crm.users` share a subject, and purging that subject would remove
+    both.
+    """
     done = run("dead-letters", "--collection", "users", "discard", "--all")
     assert done.stdout == "removed 5 dead letters\n"
     assert _listed(run) == [("crm.users", 2), ("crm.users", 3), ("movies", 6)]

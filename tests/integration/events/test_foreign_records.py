@@ -47,7 +47,11 @@ def test_messages_and_checkpoint_fields_from_other_applications_are_ignored(depl
 
 
 def test_a_foreign_unique_index_on_the_checkpoint_collection_is_reported_by_name(deploy):
-    """The index causes duplicate key errors that would look like a race with another instance."""
+    """Another application's unique index prevents mnc from saving checkpoints.
+
+    A duplicate key error normally means that another instance has written the checkpoint first.
+    Here no retry can help, so `/readyz` must name the index for the operator.
+    """
     deployment = deploy(collections=["users"])
     deployment.db[TOKENS].create_index("email", unique=True, name="by_email")
     connector = deployment.start()

@@ -102,9 +102,10 @@ def test_mnc_suggests_a_rewind_if_a_position_in_the_old_stream_may_have_been_del
 ):
     """`mnc` restarts with a new stream and checkpoint collection, and has no position for `users`.
 
-    The old stream shows that mnc once deleted the marker of a dropped collection, but not of which
-    one. So `users` may have been watched before, and starting from now may skip changes. mnc logs a
-    warning with an `mnc rewind` command, which publishes the skipped insert.
+    mnc looks for a marker in the old stream, and finds none, which normally means that `users` was
+    never watched. But the old stream also records that mnc deleted the marker of some dropped
+    collection, which could have been `users`. So starting from now may skip changes, and mnc logs a
+    warning with an `mnc rewind` command. That command publishes the skipped insert.
     """
     deployment = deploy(collections=["u*"], nats_server=start_own_nats(), make_stream=False)
     deployment.db.uploads.insert_one({})

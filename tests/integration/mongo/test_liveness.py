@@ -72,7 +72,9 @@ def test_a_slow_command_does_not_time_out_while_mongodb_is_still_running_it(conn
 def test_the_timeout_grows_with_each_retry_if_current_op_is_unavailable(connect, gateway):
     """Without `$currentOp`, mnc can't distinguish a slow command from a dead connection.
 
-    The slow command must eventually succeed, and the dead connection must still time out.
+    When no reply comes, mnc normally asks `$currentOp` whether MongoDB is still running the
+    command. If that is rejected, mnc gives up at a deadline that doubles with each attempt. So a
+    slow command eventually succeeds, and a dead connection still times out.
     """
     connection = connect(gateway.port)
 

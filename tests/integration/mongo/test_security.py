@@ -415,7 +415,11 @@ async def test_renewed_tls_files_are_read_again(secured, tmp_path, stale):
 
 
 def test_a_slow_command_does_not_time_out_for_a_user_with_minimal_privileges(secured, monkeypatch):
-    """`mnc` must see its own command in `$currentOp`, or it would treat the connection as dead."""
+    """A user with minimal privileges can see its own commands in `$currentOp`.
+
+    When no reply comes, mnc asks `$currentOp` whether MongoDB is still running the command. If the
+    command weren't visible, mnc would close a healthy connection as dead.
+    """
     monkeypatch.setattr(liveness, "_SILENCE_S", 0.6)
     connection = MongoConnection(secured.uri_of("minimal"), app_name="mnc")
     with connection.client, closing(ChangeCursor(connection, database=None)) as cursor:

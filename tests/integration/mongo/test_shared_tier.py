@@ -1,4 +1,4 @@
-"""Events with a database name that the change stream didn't select are never skipped."""
+"""No event is skipped because Atlas or a proxy has added a prefix to its database name."""
 
 import json
 

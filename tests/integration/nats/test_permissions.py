@@ -230,7 +230,11 @@ def test_the_documented_permissions_suffice_to_run_a_cluster(server, deploy, tmp
 def test_discarding_the_dead_letters_of_one_collection_needs_no_consumer_permission(
     server, deployment
 ):
-    """The command has to inspect each dead letter, although NATS denies `CONSUMER.CREATE`."""
+    """`mnc dead-letters discard --collection` works with only the permissions in the manual.
+
+    The command reads each dead letter to learn which collection it belongs to. Those permissions
+    lack `CONSUMER.CREATE`, so the command must be able to read without a consumer.
+    """
     _permit(server, deployment, "mnc serve", "mnc dead-letters discard")
     connector = deployment.start_ready(NATS_OVERSIZE="deadletter")
     for name in ("users", "movies", "users"):
