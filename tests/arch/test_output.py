@@ -1,4 +1,9 @@
-"""Static checks that CLI output is escaped, and that values in suggested commands are quoted."""
+"""Static checks that CLI output is escaped, and that values in suggested commands are quoted.
+
+Applications often name collections after user input, so a name may contain a terminal escape
+sequence or `; rm -r ~`. Neither may take effect when an operator reads mnc's output, or pastes a
+command that it suggests into a shell.
+"""
 
 import ast
 import re

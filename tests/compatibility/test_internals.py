@@ -1,4 +1,4 @@
-"""The rule for internals keeps the tests that use a program from outside."""
+"""`.scripts/compatibility` selects the last release's black-box tests, and omits internal ones."""
 
 import pytest
 from tests.compatibility.internals import depends_on_internals

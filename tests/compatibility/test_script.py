@@ -1,4 +1,4 @@
-"""`.scripts/compatibility` tests the programs of its own checkout, and keeps its list honest."""
+"""`.scripts/compatibility` runs old tests on the current code, and rejects wrong exemptions."""
 
 import os
 import shutil

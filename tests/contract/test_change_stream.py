@@ -66,9 +66,10 @@ async def test_out_of_range_dates_and_invalid_utf8_are_read(mongo):
 
 
 async def test_a_large_document_is_exempt_from_garbage_collector_scans(mongo):
-    """Python's garbage collector skips the 100,000 values of a decoded document, but stays on.
+    """After mnc decodes a document with 100,000 values, the garbage collector doesn't scan them.
 
-    Scanning that many objects would pause the process.
+    Python's collector stops all threads while it scans, which would delay every collection's
+    events. The collector must stay enabled for later objects, or memory would leak.
     """
     start = await mongo.source.current_token()
     await _insert(mongo, {"text": "x" * _LARGE, "values": [[]] * 100_000})
@@ -81,9 +82,10 @@ async def test_a_large_document_is_exempt_from_garbage_collector_scans(mongo):
 
 
 async def test_a_resume_token_is_rejected_if_mongodb_has_no_event_at_its_time(mongo):
-    """A stored token must belong to an event in the oplog, or it is from another MongoDB cluster.
+    """A stored position is rejected if the oplog has no event at the time of its last event.
 
-    The token is rejected whether or not the oplog has later events.
+    MongoDB is then another cluster, or was restored from a backup, so resuming could silently skip
+    changes. The check must fail both when that time has no later event, and after a later insert.
     """
     start = await mongo.source.current_token()
     between = ResumeToken.before(start.cluster_time.seconds - 1, 2**31)
@@ -130,7 +132,11 @@ async def test_concurrent_requests_for_the_current_resume_token_share_change_str
 
 @_ON_BOTH
 async def test_a_very_long_document_id_gives_a_bounded_token_that_can_be_resumed_from(mongo):
-    """The resume token for an `_id` of 100 kB is truncated, and resuming from it is exact."""
+    """`mnc` truncates the resume token of a 100 kB `_id`, yet resumes without a gap or a duplicate.
+
+    A token contains the document's `_id`, so in full it would bloat markers and checkpoints. The
+    part that identifies the event is at the start of the token, and is kept.
+    """
     start = await mongo.source.current_token()
     await _insert(mongo, {"_id": "a" * 100_000}, {"_id": 2})
     found = await read_after(mongo.source, ["users"], start, count=2)

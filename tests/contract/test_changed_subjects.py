@@ -158,9 +158,12 @@ async def test_a_partly_stored_batch_is_found_before_or_after_a_marker_of_an_old
 ):
     """After an upgrade, mnc finds the events that version a24e598 stored without their marker.
 
-    That version's markers don't record where the search for such events can begin. After a failed
-    batch, it rewrote the marker with the old position, so the events may even precede the marker. A
-    number in `messages` stands for that many events of another collection.
+    A partly stored batch leaves such events, and overlooking them would publish them twice. Current
+    markers record where in the stream to search for them, but that version's markers don't. It also
+    rewrote the old marker after a failed batch, so the events may be before or after the marker.
+
+    `messages` is the stream's content, in which a number stands for that many events of another
+    collection.
     """
     old = jetstream.port
     await old.ensure()

@@ -90,9 +90,11 @@ _SNAPSHOT = Snapshot(since=_TOKEN, documents=7, after="CgAAAA==")
     ids=["event", "quiet", "snapshot"],
 )
 async def test_a_checkpoint_is_loaded_exactly_as_it_was_saved(stores, position):
-    """The round trip keeps the resume token, snapshot progress and the last event's time.
+    """Saving and loading keeps the resume token, snapshot progress and the last event's time.
 
-    That time identifies the MongoDB cluster even if the collection has been idle.
+    On startup, mnc looks for that event in the oplog, to detect that MongoDB is another cluster or
+    was restored from a backup. An idle collection's resume token belongs to no event, so the time
+    must be stored separately.
     """
     progress = LaneProgress(position=position, stream_seq=StreamSeq(2**60))
     await stores.store("other").create(NAMESPACE, progress)
@@ -106,7 +108,11 @@ async def test_a_checkpoint_is_loaded_exactly_as_it_was_saved(stores, position):
 
 
 async def test_64_bit_integers_loaded_from_a_checkpoint_can_be_encoded_in_a_marker(mongo_store):
-    """PyMongo returns large integers as its own `Int64` class rather than as plain `int`."""
+    """Numbers in a checkpoint that exceed 32 bits can be copied into a marker's JSON.
+
+    PyMongo returns such numbers as its own `Int64` class rather than as plain `int`. If the JSON
+    encoder rejected that class, a lane that resumes from its checkpoint couldn't write a marker.
+    """
     token = ResumeToken("82" + "0" * 16 + "2B")
     position = Position(token=token)
     position = position.begin(Snapshot(token, request=2**40))

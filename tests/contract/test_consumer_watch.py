@@ -100,10 +100,11 @@ async def test_a_consumer_that_keeps_lagging_by_the_whole_retention_is_reported_
 async def test_consumer_lag_is_measured_from_the_oldest_unread_event_not_the_ack_floor(
     stream, monkeypatch, is_large
 ):
-    """A consumer of an idle collection last acknowledged long ago, but isn't late for a new event.
+    """A consumer of an idle collection isn't reported as lagging as soon as a new event arrives.
 
-    This also holds in a large stream, where mnc avoids searching for the oldest unread event by the
-    consumer's subject filter, because that search would block publishing.
+    Its ack floor is old only because there was nothing to acknowledge, so mnc uses the age of the
+    oldest unread event. In a large stream, a search for that event by the consumer's subject filter
+    would block publishing, so mnc must reach the same result with an unfiltered search.
     """
     await stream.write("movies")
     await stream.add("quiet", "movies")
@@ -151,7 +152,9 @@ async def test_a_temporary_consumer_of_mnc_itself_does_not_trigger_a_consumer_li
 ):
     """The lag monitor doesn't list a stream's consumers if the only one is mnc's own.
 
-    The permission to list consumers is optional, and the server logs each denied attempt.
+    mnc creates temporary consumers to look up messages, and their lag is irrelevant. An operator
+    may withhold the permission to list consumers, and each needless attempt would then put a
+    permission violation in the server's log.
     """
     await stream.write("users")
     monkeypatch.delattr(ConsumerLister, "page")

@@ -119,7 +119,11 @@ async def test_discovery_can_resume_after_a_dropped_database_invalidates_its_cha
 
 
 async def test_discovery_rejects_a_start_time_in_the_future(discovery):
-    """A future cluster time may come from another MongoDB cluster."""
+    """Discovery raises an error if its saved position is an hour ahead of MongoDB's cluster time.
+
+    Such a position probably comes from another MongoDB cluster. MongoDB would accept it and deliver
+    nothing until that time, so new collections would silently go unnoticed.
+    """
     source = discovery.source("*")
     now = (await source.current_token()).cluster_time
     with pytest.raises(ForeignPositionError):

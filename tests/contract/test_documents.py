@@ -211,7 +211,12 @@ async def test_snapshot_filters_can_compare_dates_outside_the_years_1_to_9999(us
 async def test_a_snapshot_can_resume_after_an_id_of_any_bson_type(
     users, options, locale, limit, pipeline
 ):
-    """Chunks follow MongoDB's sort order, even for ids that Python can't re-encode."""
+    """Reading in small chunks returns the same documents as one read, whatever the types of `_id`.
+
+    Each chunk starts after the previous chunk's last `_id`. Some ids, such as a string with invalid
+    UTF-8, would sort elsewhere if Python decoded and re-encoded them, and the snapshot would then
+    skip or repeat documents.
+    """
     users.create(collation=locale and Collation(locale, strength=2), **options)
     users.collection.insert_many({"_id": document_id} for document_id in _EVERY_TYPE)
     raw_ids = _RAW_IDS if locale is None else ()  # a collation rejects two of them
@@ -418,7 +423,12 @@ async def test_a_snapshot_rejects_an_id_that_is_too_large_to_record_as_its_progr
 
 
 async def test_a_snapshot_read_at_a_future_cluster_time_raises_a_transient_error(users):
-    """A server that hasn't reached that time may lack documents, so the read must be retried."""
+    """A snapshot's read fails with a retryable error if MongoDB is behind the required time.
+
+    Each read names a cluster time up to which it must see all writes, here a minute in the future.
+    A server that is behind that time, such as a lagging secondary, could return outdated documents
+    or omit some.
+    """
     users.collection.insert_one({})  # otherwise a mongos queries no shard
     with pytest.raises(SourceUnavailableError):
         await users.read(since=ClusterTime(users.now().seconds + 60, 1))

@@ -92,10 +92,12 @@ async def test_an_extension_is_ignored_once_its_checkpoint_has_been_saved_again(
 
 
 async def test_a_process_whose_save_was_stale_cannot_advance_the_newer_checkpoint(stores):
-    """A process saves an outdated position, which is ignored, and then records idle progress.
+    """A process with an outdated position can't advance the checkpoint that another process saved.
 
-    Idle progress ("no changes up to this token") is stored separately, and builds on that process's
-    last save. It must not move the newer checkpoint that another process has saved.
+    To save writes, an idle collection's progress goes into a separate document, as an "extension":
+    "no changes from my last save up to this token". Here that save was ignored, because the
+    checkpoint was already further ahead. The extension must be ignored too, or a restart could skip
+    changes.
     """
     later = checkpoint(5, stream_seq=9)
     await stores.store().save(NAMESPACE, later)

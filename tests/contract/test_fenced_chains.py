@@ -69,7 +69,8 @@ async def test_a_chain_of_messages_is_stored_up_to_the_first_rejected_event(jets
     """If the stream fills up in the middle of a chain, the position is the last stored event.
 
     A chain is a batch sent as ordinary messages, each of which JetStream stores only directly after
-    the previous one. The retry uses an atomic batch, whose error shows that the stream is full.
+    the previous one. The first attempt reports only a partial write. The retry must report that the
+    stream is full, so that the operator learns the cause.
     """
     port = jetstream.port
     await jetstream.limit(2)

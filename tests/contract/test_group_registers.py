@@ -1,4 +1,8 @@
-"""A cluster relies on this behaviour of group registers, the fake and the real one."""
+"""The group register, in MongoDB and as a fake, stores which Raft group is the current one.
+
+The register is one document in the checkpoint collection. Instances read it to form or join a
+cluster, so they must all see the same record.
+"""
 
 import pytest
 import trio

@@ -149,8 +149,10 @@ async def test_a_stream_with_a_subject_transform_gets_one_event_per_batch_near_t
 ):
     """Near the account's storage limit, each event is sent atomically with a marker of its own.
 
-    Other streams get ordinary messages at that point, and after a failure mnc finds the stored
-    events by subject. That is impossible if the stream rewrites their subjects.
+    nats-server may store only part of a larger atomic batch that reaches the limit. mnc normally
+    switches to ordinary messages then, and after a failure searches by subject for the events that
+    were stored. A subject transform would hide those events from the search, and they would be
+    published twice.
     """
     transform = {
         "src": "cs.*.*.*",

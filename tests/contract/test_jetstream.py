@@ -145,8 +145,9 @@ async def test_a_marker_is_plain_json_with_the_documented_fields(jetstream):
 async def test_the_loss_of_a_marker_is_detected_even_after_a_new_marker_was_written(jetstream):
     """A purge is still reported as data loss after an active collection has published again.
 
-    mnc detects data loss by checking that its recent markers still exist. Idle collections rely on
-    that check, because they publish no batch that could fail.
+    mnc periodically checks that its latest markers still exist, and if one is gone, makes all lanes
+    recheck their positions. The active collection's new marker must not hide the purge from that
+    check, because idle collections publish nothing and wouldn't notice it themselves.
     """
     port = jetstream.port
     await port.ensure()

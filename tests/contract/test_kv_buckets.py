@@ -144,10 +144,11 @@ async def test_a_watcher_of_two_keys_misses_nothing_when_one_is_removed(
 
 
 async def test_tombstones_in_a_bucket_expire_except_for_the_newest(start_own_nats, nursery):
-    """`mnc` gives the entries of deleted keys a TTL, unless the entry is the last one copied.
+    """`mnc` gives deleted keys' tombstones a TTL, except for the bucket's last copied message.
 
-    nats-server fills the key-value bucket by copying events from the stream. After a restart, the
-    server needs the last copied message to know where to continue.
+    Without a TTL, tombstones would accumulate forever. nats-server fills the key-value bucket by
+    copying events from the stream, and after a restart continues from the last message that it
+    copied. So that message must not expire.
     """
     it = await _begin(server := start_own_nats(), nursery)
     await it.bucket.ensure(_FORM)

@@ -201,11 +201,12 @@ async def test_renewing_a_marker_does_not_hide_an_event_that_was_stored_after_it
 async def test_a_writer_must_rewrite_a_marker_that_another_process_renewed_before_publishing(
     jetstream, connect
 ):
-    """If another process has renewed the marker, events are rejected until a new marker is written.
+    """After another process has renewed the marker, a writer must write a marker before any event.
 
     Renewal copies an idle collection's marker to the end of the stream. The renewing process
-    assumes that no events follow its copy, so its next copy could hide such events, and they would
-    be published twice.
+    doesn't check again for events behind its copy, so its next copy could hide the events of a
+    partly stored batch, and they would be published twice. A new marker shows that process that
+    somebody else is publishing.
     """
     port = await _take_over(jetstream, connect)
     fence = await port.publish(batch_of(jetstream, 1, 2))
@@ -237,7 +238,12 @@ async def test_repeated_marker_renewals_search_the_stream_for_events_at_most_onc
 
 
 async def test_each_batch_replaces_the_marker_even_after_a_restart(jetstream, connect):
-    """If markers piled up, removing them would make NATS recount every consumer's backlog."""
+    """Each batch removes the previous marker, even one that an earlier process wrote.
+
+    So the collection always has exactly one marker. If markers piled up, mnc would have to remove
+    several at once, which makes nats-server block the stream while it recounts every consumer's
+    backlog.
+    """
     fence = 0
     for numbers in (1, 2, 3), (4, 5):
         port = await _take_over(jetstream, connect)
@@ -249,10 +255,11 @@ async def test_each_batch_replaces_the_marker_even_after_a_restart(jetstream, co
 async def test_superseded_markers_are_counted_across_restarts_and_removed_at_a_threshold(
     jetstream, connect, monkeypatch
 ):
-    """Old markers pile up where removing them is expensive, until a cleanup removes them at once.
+    """Old markers are removed together once 20 have piled up, even if mnc restarted in between.
 
-    The threshold here is 20 markers. Two successive processes write 11 each, so the cleanup runs
-    only if the count survives the restart.
+    Removing a marker is slow if much data follows it, as here, so mnc appends new markers and
+    counts the old ones. Two successive processes append 11 each. If the count began at zero with
+    each process, frequent restarts would let the markers accumulate forever.
     """
     monkeypatch.setattr(marker_placement, "_MIN_BUDGET", 20)
     _, fence = await _leave_behind(jetstream, connect)
@@ -292,10 +299,11 @@ async def _leave_behind(harness, connect, **config):
 async def test_a_marker_far_back_in_the_stream_is_left_in_place_but_its_fence_becomes_stale(
     jetstream, connect
 ):
-    """An old marker that is followed by much data stays in the stream, but only the newest counts.
+    """An old marker that is followed by much data stays in the stream, but only the newest applies.
 
-    To remove a marker, nats-server scans all messages that were stored after it. So new markers are
-    appended, and a batch that expects the old one is rejected.
+    A new marker normally removes its predecessor. That makes nats-server scan all messages stored
+    since, so here mnc only appends the new markers. A batch that still expects the old marker must
+    be rejected, or a former owner could publish duplicates.
     """
     port, old = await _leave_behind(jetstream, connect)
     second = await port.publish(batch_of(jetstream, 3, fence=old))
@@ -429,10 +437,11 @@ async def test_a_dropped_collections_marker_does_not_expire_while_an_older_marke
 async def test_the_marker_that_records_the_cleanup_of_dropped_collections_is_renewed(
     jetstream, nats_session, nursery
 ):
-    """This special marker is rewritten regularly, so that the stream's `max_age` can't remove it.
+    """The release marker is rewritten regularly, so that the stream's `max_age` can't remove it.
 
-    The marker records up to which position mnc has deleted the checkpoints and markers of dropped
-    collections, so that their events aren't published again.
+    After a collection is dropped, mnc deletes its checkpoint and its marker. One release marker per
+    database records up to which position the events of such collections were published. If it
+    expired and the checkpoint collection were lost too, mnc could publish those events again.
     """
     await jetstream.port.ensure()
     await jetstream.amend({"max_age": 4 * _S, "duplicate_window": _S})

@@ -326,10 +326,12 @@ async def test_cleanup_removes_the_chunks_of_incomplete_uploads(payloads):
 
 
 async def test_cleanup_keeps_a_payload_that_is_slightly_older_than_its_message(payloads):
-    """A payload is uploaded before the message that refers to it, so a new one may look unused.
+    """The cleanup keeps a payload that was uploaded just before the stream's oldest message.
 
-    Payloads too large for a NATS message are kept in an object store, from which a periodic cleanup
-    removes the unused ones.
+    Payloads too large for a NATS message are kept in an object store. A periodic cleanup considers
+    an object unused if it is older than every message in the stream. But each payload is uploaded
+    before its message, so without a margin, the oldest message would lose its payload. The chunks
+    of a recent, incomplete upload are kept too.
     """
     await _publish_reference(payloads)
     await _put_in_part(payloads, "82AB")

@@ -39,10 +39,12 @@ def _record(number):
 async def test_a_leader_that_missed_a_cleanup_of_dropped_collections_cannot_advance_discovery(
     mongo_store,
 ):
-    """Discovery's position is saved only if the leader knows of the latest cleanup.
+    """A former leader can't save discovery's position after another leader's cleanup.
 
-    A cleanup makes mnc forget collections that were dropped. A former leader that missed it would
-    treat a recreated collection as already watched, and skip its first events.
+    A cleanup stops watching dropped collections, and stores a "release record" beside discovery's
+    position. Each save must name the latest record. A leader that missed the cleanup still
+    considers those collections watched, so it would move past the first events of a recreated one,
+    and nobody would publish them.
     """
     store, record = mongo_store.store(), _record(5)
     assert await store.discovery.save_position(_DISCOVERY, token(4), last=None)
@@ -56,9 +58,11 @@ async def test_a_leader_that_missed_a_cleanup_of_dropped_collections_cannot_adva
 
 
 async def test_the_release_record_is_cached_until_it_changes(mongo_store):
-    """The release record in MongoDB lists the collections left after dropped ones were cleaned up.
+    """The release record is read from MongoDB once, and again only after the next cleanup.
 
-    The record is cached because each of up to 20,000 collections needs it when it starts.
+    When mnc cleans up after dropped collections, it stores this record, which lists the collections
+    that it still watches. Each of up to 20,000 lanes consults that long list when it starts, so
+    downloading it every time would slow down the start.
     """
     store, other, record = mongo_store.store(), mongo_store.store(), _record(5)
     await other.discovery.save_position(_DISCOVERY, token(4), last=None)
@@ -74,9 +78,12 @@ async def test_the_release_record_is_cached_until_it_changes(mongo_store):
 async def test_a_cached_release_record_is_discarded_when_its_document_changes_or_is_deleted(
     mongo_store, mongo_client, database, end
 ):
-    """The release record in MongoDB lists the collections left after dropped ones were cleaned up.
+    """A cached release record isn't used after the stored one was deleted, replaced or invalidated.
 
-    An outdated copy of that list would stop collections that have been discovered since.
+    When mnc cleans up after dropped collections, it stores this record, which lists the collections
+    that it still watches. A collection that isn't listed counts as dropped, so an outdated copy
+    would stop collections that have been discovered since. An older mnc version invalidates the
+    record by advancing discovery's position without updating the record.
     """
     store, tokens = mongo_store.store(), mongo_client[database][TOKENS_COLLECTION]
 
@@ -157,10 +164,12 @@ def _markers(session, stream):
 async def test_a_dropped_collections_marker_expires_only_if_its_position_precedes_the_cleanup(
     jetstream, nats_session
 ):
-    """The cleanup of a dropped collection replaces its marker with a copy that has a TTL.
+    """A dropped collection's marker gets a TTL only if its position is before that of the cleanup.
 
-    The copy also fences out the previous owner. A marker at or after the resume token at which the
-    cleanup was decided is left alone, because the collection may be in use again.
+    Discovery decides at some resume token to clean up after a dropped collection. The cleanup
+    replaces the marker with a copy that expires, which also fences out the previous owner. A marker
+    at or after that token may belong to a recreated collection, which would lose its position if
+    the marker expired.
     """
     await jetstream.port.ensure()
     markers = _markers(nats_session, jetstream.name)

@@ -64,7 +64,10 @@ async def test_checkpoints_written_by_an_old_release_are_read(connection):
 
 
 async def test_the_raft_group_record_written_by_an_old_release_is_read(connection):
-    """A cluster that has lost its disks recovers its state from this record in MongoDB."""
+    """After an upgrade, mnc can read the Raft group's id, voters and initial state from MongoDB.
+
+    Instances need this record to form or join a cluster.
+    """
     (document,) = [it for it in _DOCUMENTS if "cluster" in it["_id"]]
     register = MongoGroupRegister(
         connection, collection=_TOKENS, cluster=document["_id"]["cluster"], stream="cs"
@@ -114,6 +117,10 @@ def test_cluster_messages_are_wire_compatible_with_an_old_release(message):
 
 
 def test_the_messages_recorded_from_an_old_release_cover_every_cluster_message_type():
-    """The exception is `SnapshotChunk`, which is never sent to that release (see tests/raft)."""
+    """The recorded messages include every type, so the wire compatibility test misses none.
+
+    The exception is `SnapshotChunk`, a part of a Raft snapshot. The old release doesn't know that
+    type, and is sent each snapshot in one message instead (see tests/raft).
+    """
     kinds = {kind.__name__ for kind in get_args(ClusterMessage)}
     assert {message["kind"] for message in _MESSAGES} == kinds - {"SnapshotChunk"}

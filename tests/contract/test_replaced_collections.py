@@ -79,10 +79,12 @@ async def test_replacing_a_collection_with_a_view_affects_only_its_own_document_
 
 
 async def test_the_pipeline_still_applies_after_a_view_has_replaced_a_collection(mongo_with, db):
-    """If a view takes a dropped collection's name, its unread updates need a second change stream.
+    """MONGO_PIPELINE still applies while mnc reads the updates of a collection that became a view.
 
-    MONGO_PIPELINE must still strip fields from all events, and filter the other collections' events
-    by their documents.
+    MongoDB's `updateLookup` fails on a view, so mnc reads those updates from a second change
+    stream, without their documents. The pipeline's `$unset` must apply to both change streams, or
+    removed fields would be published. Its `$match` on `fullDocument` must still filter the updates
+    of other collections.
     """
     stages = [{"$match": {"fullDocument._id": {"$ne": 1}}}, {"$unset": "updateDescription"}]
     mongo = mongo_with(pipeline=json.dumps(stages))

@@ -455,8 +455,10 @@ async def test_a_replaced_single_instance_cannot_overwrite_the_checkpoint_of_a_r
 ):
     """A late save by an old `mnc serve` process doesn't erase its successor's running snapshot.
 
-    Without a cluster, no assignment number shows which process is newer. The successor itself can
-    still save the snapshot's completion, even with a lower stream sequence number.
+    An overwrite would lose the snapshot's query, and make `mnc snapshot --wait` return too early.
+    Single instances have no epochs, so the save with the lower stream sequence number counts as the
+    old process's. That rule must not block the successor's own save of the completed snapshot,
+    whose number is lower if the stream was recreated meanwhile.
     """
     former, owner = mongo_store.store(), mongo_store.store()
     await former.save(users, checkpoint(2, stream_seq=3, epoch=0))

@@ -222,10 +222,12 @@ async def test_a_replicated_stream_shares_its_storage_with_the_payload_bucket(
 async def test_the_payload_bucket_can_grow_while_replicas_are_being_added(
     start_own_nats, monkeypatch
 ):
-    """The object store for large events gets a higher size limit while it scales to three replicas.
+    """Raising the payload bucket's size limit while it scales to three replicas blocks no replica.
 
-    mnc tries several limits until NATS accepts one. A replica that was created with a limit too
-    large for its server would block all further updates on that server.
+    The payload bucket is the object store for large events. mnc tries several limits until NATS
+    accepts one, but NATS creates a pending replica with the last limit requested, even a rejected
+    one. That replica's server would reserve more storage than it has, and reject all later updates.
+    So mnc must wait for the replicas first.
     """
     cluster = await _start_cluster(start_own_nats)
     update = StreamApi.update

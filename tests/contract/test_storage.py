@@ -196,9 +196,11 @@ def test_raft_storage_rejects_all_operations_after_a_failed_write(disk):
 
 
 def test_changing_the_default_database_resets_the_raft_state_and_the_node_id(tmp_path):
-    """The Raft log names collections relative to the default MongoDB database, so it is discarded.
+    """If the default database changes, an instance discards its Raft state and gets a new node id.
 
-    A Raft directory that hasn't recorded a database yet adopts one without a reset.
+    The Raft log calls `shop.users` just `users` while `shop` is the default database, so its
+    entries would now refer to other collections. A Raft directory that hasn't recorded a database
+    yet adopts the current one, and keeps its state.
     """
     with closing(Storage.open(tmp_path)) as unrecorded:
         unrecorded.enter(_GROUP, _STORED)

@@ -66,7 +66,9 @@ async def test_a_batch_is_stored_in_order_with_its_marker_last(harness):
 async def test_a_marker_records_the_time_of_the_collections_last_event(harness):
     """A marker keeps the last event's time even if its position has moved past that event.
 
-    An idle collection's resume token belongs to no event, so the time is stored separately.
+    On startup, mnc looks for that event in the oplog, to detect that MongoDB is another cluster or
+    was restored from a backup. An idle collection's resume token belongs to no event, so the time
+    must be stored separately.
     """
     position = Position(token=high_water_mark(ClusterTime(9, 1)), last_event=ClusterTime(7, 2))
     seq = await harness.port.publish(

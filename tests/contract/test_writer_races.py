@@ -89,10 +89,12 @@ async def test_an_event_beyond_the_markers_position_is_found_after_the_stream_wa
 async def test_a_writer_that_stalls_before_reading_a_subjects_sequence_stores_no_duplicate(
     jetstream, nats_session
 ):
-    """In a NATS cluster without atomic batches, each event expects its subject's last sequence.
+    """A former owner stores no duplicate if a new owner publishes the same event while it stalls.
 
-    If mnc stalls before reading that number while a new owner stores the same event, the number is
-    up to date, and JetStream would accept the duplicate. So mnc must notice the takeover itself.
+    In a NATS cluster without atomic batches, mnc reads the last sequence number of an event's
+    subject, and publishes on the condition that it is unchanged. Here the new owner's copy is
+    stored just before that read, so the condition would hold. mnc must therefore check its fence
+    after the read.
     """
 
     class StallingLookup(MessageLookup):

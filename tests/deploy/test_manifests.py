@@ -73,7 +73,12 @@ def test_kubernetes_accepts_the_manifests_and_creates_all_pods(source, others):
 @pytest.mark.slow
 @pytest.mark.usefixtures("_kubernetes")
 def test_a_helm_upgrade_with_reused_values_can_enable_the_postgres_sink(tmp_path):
-    """`--reuse-values` ignores the new chart's defaults, so the sink's values are all missing."""
+    """A release of a chart that had no Postgres sink can be upgraded, and can then enable the sink.
+
+    `helm upgrade --reuse-values` ignores the new chart's defaults, so all of the sink's values are
+    missing. The templates must supply those defaults, or the upgrade would fail or create
+    incomplete pods.
+    """
     namespace = "--namespace=upgraded"
     restricted = copy.deepcopy(the("infra", "Namespace"))
     restricted["metadata"]["name"] = "upgraded"
