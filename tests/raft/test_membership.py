@@ -43,7 +43,12 @@ def test_a_membership_change_is_rejected_until_the_previous_one_is_committed():
 
 
 def test_a_new_leader_rejects_membership_changes_until_it_commits_an_entry():
-    """An uncommitted change by the previous leader could otherwise lead to two majorities."""
+    """A new Raft leader can't add a node until an entry of its own term is committed.
+
+    The previous leader may have left an uncommitted membership change on other nodes, which could
+    still take effect. Two overlapping changes could create two disjoint majorities, each with a
+    leader. Committing an entry of the new term rules that out.
+    """
     group = Group("abc", others="d")
     group.lost = lambda message: isinstance(message, AppendEntries)
     group.elect("a")

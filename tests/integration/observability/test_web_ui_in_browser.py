@@ -407,7 +407,11 @@ def test_a_long_operation_name_stays_on_one_line(open_tab, width):
 
 
 def test_a_collection_that_cannot_publish_is_shown_as_stalled(open_tab):
-    """`/status` still reports such a collection as "capturing", since its change stream is open."""
+    """The web UI shows "stalled" for a collection that can't publish because NATS is down.
+
+    `/status` gives its state as "capturing", since the change stream is still open. Showing that
+    state would suggest that events are flowing.
+    """
     stalled = {**stuck("shop.orders", NATS_DOWN), "state": "capturing"}
     with serving(FakeProbes(lanes=[stalled])) as url:
         open_tab(url).sees("stalled", within="tbody .state")

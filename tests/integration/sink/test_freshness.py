@@ -44,9 +44,9 @@ def test_the_monitoring_query_detects_a_paused_collection_a_dead_sink_and_a_dead
 ):
     """The Postgres sink records up to which time each table is current, for monitoring by SQL.
 
-    That time must stop advancing in each of the three cases, but not for a collection that is
-    merely idle. The test shortens the stream's maximum age, which makes mnc report on idle
-    collections every four seconds.
+    That time must stop advancing in each of the three cases, or a stale table would raise no alert.
+    It must keep advancing for a collection that is merely idle. With the stream's maximum age of 20
+    seconds, mnc rewrites the markers of idle collections every few seconds.
     """
     world = make_world(
         collections=["users", "movies", "orders"], NATS_STREAM_MAX_AGE="20s", make_stream=False

@@ -151,10 +151,12 @@ def test_an_older_sink_release_and_the_current_version_finish_each_others_snapsh
 
 
 def test_a_sink_works_within_the_limits_of_a_hosted_database(make_world, tmp_path):
-    """Postgres has a statement timeout, a one-connection limit and a logical publication.
+    """The Postgres sink fills and empties a table under the limits of a hosted database.
 
-    The sink must still fill a table, and empty it when the collection is dropped. A slow trigger
-    makes that delete exceed the timeout, as it would on a large table.
+    The role has one connection and a statement timeout of 80 ms. When the collection is dropped, a
+    slow trigger makes the delete exceed that timeout, as it would on a large table. All tables are
+    published for logical replication, so Postgres rejects updates of any without a replica
+    identity.
     """
     world = make_world()
     world.users.insert_many({"_id": number} for number in range(3))
@@ -265,8 +267,9 @@ def test_a_sink_with_a_glob_follows_collections_as_they_are_created_and_dropped(
 def test_a_table_name_conflict_affects_only_that_collection_and_ends_when_it_is_dropped(make_world):
     """The Postgres sink can't replicate `movies`, because an unrelated table already has that name.
 
-    The sink still checks the foreign keys of `users`, and `--view` still generates its view. The
-    sink becomes ready once the collection `movies` is dropped in MongoDB.
+    The sink must still look after `users`: it warns about that table's cascading foreign key, and
+    `--view` generates its view. The sink becomes ready once the collection `movies` is dropped in
+    MongoDB.
     """
     world = make_world(MONGO_WATCH_COLLECTIONS="*")
     world.query(

@@ -529,9 +529,9 @@ def test_a_misconfigured_table_raises_an_error_that_explains_the_fix(writer, mis
 def test_an_old_progress_table_gets_new_columns_unless_it_may_be_logically_replicated(writer):
     """The Postgres sink saves its position in a progress table, and adds columns to it on upgrade.
 
-    If the table is in a publication, a new column would break the subscribers, so the sink only
-    warns. A published table without a replica identity can't have working subscribers, so it is
-    upgraded.
+    If the table is published for logical replication, a new column would break the subscribers, so
+    the sink only warns. The exception is a published table without a replica identity: Postgres
+    rejects all its updates, so there is no working replication to break, and the sink upgrades it.
     """
     old = (
         "drop table users_progress; create table users_progress"
@@ -840,11 +840,12 @@ def test_a_snapshot_is_applied_again_if_its_list_of_unchanged_rows_is_lost(write
 
 
 def test_the_saved_position_advances_again_when_a_snapshot_has_stalled_for_ten_minutes(writer):
-    """During a snapshot, the Postgres sink keeps its saved position at the snapshot's start.
+    """A snapshot that never ends doesn't freeze the Postgres sink's saved position forever.
 
-    After a downgrade, an older version can then replay the whole snapshot. A cancelled snapshot
-    never ends, so the sink stops holding the position back after ten minutes. If the snapshot does
-    end later, the table still gets the right rows.
+    During a snapshot, the sink skips unchanged rows, which an older sink version would delete as
+    stale after a downgrade. So the saved position stays at the snapshot's start, from where that
+    version would rewrite every row. A cancelled snapshot sends no end event, so the position moves
+    on after ten minutes. If the snapshot does end later, the table still gets the right rows.
     """
     writer.write(("a", {}), ("b", {}))
     writer.write("snapshot_begin", ("a", {}))
@@ -856,9 +857,11 @@ def test_the_saved_position_advances_again_when_a_snapshot_has_stalled_for_ten_m
 
 
 def test_a_sink_cannot_write_after_another_sink_has_taken_over_during_a_snapshot(writer):
-    """A Postgres sink detects a takeover when another sink has moved the table's saved position.
+    """A Postgres sink that was replaced during a snapshot can't overwrite its successor's rows.
 
-    During a snapshot, that position is in a separate column, which each write must check too.
+    Each write fails if another sink has moved the table's saved position. During a snapshot, the
+    column `position` stays at the snapshot's start and only `snapshot_position` advances, so a
+    write must check that column too.
     """
     writer.write(("a", {}))
     writer.write("snapshot_begin")

@@ -265,7 +265,8 @@ async def test_events_are_not_held_back_once_their_lane_has_been_notified_of_the
     """Once a lane has been woken up for an event, that event stays available to the lane.
 
     A backlog that begins just then would normally make mnc hold events back to form larger batches.
-    The woken lane would block while fetching its event, and stall a running snapshot.
+    The woken lane would then block while fetching its event. A lane publishes changes and snapshot
+    chunks in turn, so that would also stall a running snapshot.
     """
     lanes = _Lanes(20)
     async with run_and_cancelling(lanes.reader.run):

@@ -146,10 +146,11 @@ async def test_an_added_collection_does_not_advance_with_the_old_change_stream()
 
 @virtual_time
 async def test_a_collection_reports_no_progress_until_the_reader_reaches_its_position():
-    """A lane doesn't count as progressing while the shared change stream is behind its position.
+    """A lane doesn't count as working until the shared change stream has reached its position.
 
-    Here the change stream is still reading older events for another collection. If that counted, a
-    restarted lane would report recovery before it is past the event on which it failed.
+    Here the change stream is still reading older events for another collection. A lane that has
+    restarted after an error uses this flag, `has_advanced`, to report its recovery. Set too early,
+    the flag would clear the error before the change stream is back where the lane failed.
     """
     reading = Reading(budget_bytes=40_000)
     reading.source.insert("slow", 100)
@@ -172,7 +173,8 @@ async def test_a_closed_route_does_not_displace_the_new_route_of_its_collection(
 ):
     """After a lane restarts, events go to its new buffer ("route"), and not to its closed old one.
 
-    This holds even if the old buffer is inherited from a failed change stream afterwards.
+    When a reader fails, another reader takes over its routes, which may include the closed one. If
+    that route replaced the new one, the restarted lane would get no events.
     """
     reading = Reading()
     old, new, movies = map(reading.route, ["users", "users", "movies"])
@@ -209,10 +211,12 @@ async def test_a_lane_that_restarts_while_the_change_stream_opens_gets_its_event
 
 @virtual_time
 async def test_a_collection_still_reports_progress_while_a_mongodb_reply_is_partly_delivered():
-    """A lane that has made progress since its start still reports that while it waits for memory.
+    """A lane still counts as working while it waits for memory halfway through a MongoDB reply.
 
-    A change stream reply has two events, and only the first fits into the memory limit. The
-    position stops at the first event, and the flag `has_advanced` remains true.
+    The flag `has_advanced` says that the change stream has reached the lane's start position.
+    Without the flag, mnc neither reports the lane as recovered nor tells sinks how current it is.
+    Here only the first of two events fits into memory: the position stops there, and the flag
+    stays.
     """
     reading = Reading(budget_bytes=1)
     users = reading.route("users")

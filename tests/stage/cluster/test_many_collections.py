@@ -245,8 +245,9 @@ async def test_the_number_of_raft_snapshots_does_not_grow_with_the_collections()
 async def test_a_new_collection_is_assigned_once_despite_an_uncommitted_handover():
     """The leader needs only one Raft entry to assign a new collection while another one is moving.
 
-    The entry for that move isn't committed yet. If the leader ignored it when planning, the
-    assignment would have no effect and would have to be proposed again.
+    An assignment takes effect only if the owners haven't changed since it was planned. So the
+    leader must plan as if the move's uncommitted entry were already applied. Otherwise the
+    assignment would be ignored, and the new collection would wait for a second one.
     """
     async with _cluster_of(9) as cluster:
         await trio.sleep(3)

@@ -271,7 +271,12 @@ async def test_the_leader_can_own_all_collections():
 
 @virtual_time
 async def test_a_crash_of_the_old_owner_does_not_block_a_collection_handover():
-    """After a quick restart, the new process finishes the handovers of the old one."""
+    """Collections don't stay unowned if their owner crashes while it is handing them over.
+
+    In a handover, the new owner waits until the old one confirms that it has stopped publishing.
+    Here the old owners crash before that, and restart too quickly to be declared dead. The
+    restarted processes must complete the handovers.
+    """
     async with trio.open_nursery() as nursery:
         cluster = VirtualCluster(nursery, seed=3)
         cluster.drain_s = 30

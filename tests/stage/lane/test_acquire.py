@@ -86,9 +86,10 @@ async def test_the_marker_takes_precedence_over_a_checkpoint_recreated_after_a_d
 async def test_a_paused_collection_updates_its_marker_to_the_new_checkpoint_collection():
     """Even a paused lane rewrites its marker when the checkpoint collection has been replaced.
 
-    A marker names the checkpoint collection that it belongs to, which changes with the database in
-    MONGO_URI. Updating it keeps the collection paused if MONGO_URI is later switched back to the
-    previous database, whose checkpoint has no pause request.
+    Each database in MONGO_URI has its own checkpoint collection, and a marker names the one in use.
+    Suppose that a user switches from database A to B, pauses the collection, and switches back. If
+    the marker still named A, then A's old checkpoint, which has no pause request, would look
+    current, and the collection would resume by itself.
     """
     world = await make_world()
     begun = await world.acquire()
@@ -139,7 +140,9 @@ async def test_the_checkpoint_is_reset_to_the_marker_if_the_stream_lost_messages
 async def test_a_key_value_bucket_is_marked_for_a_rebuild_if_the_stream_lost_messages():
     """A NATS key-value bucket that mirrors a collection is rebuilt after data loss in the stream.
 
-    The bucket may hold values from the lost messages, whose sequence numbers will be reused.
+    The bucket may hold values from the lost messages, so it no longer matches the stream. The lane
+    notices the loss because its checkpoint is ahead of the stream, and requests the rebuild by
+    writing a new `generation` id to the marker. An ordinary restart keeps the id.
     """
     world = await make_world()
     acquired = await world.acquire(bucket_digest="settings")
@@ -264,7 +267,9 @@ async def test_a_position_that_has_left_the_oplog_is_kept_by_default():
 async def test_a_collection_skips_ahead_only_if_its_own_next_event_is_unreadable():
     """With MONGO_ON_HISTORY_LOST=now, a collection skips an event too large for MongoDB to return.
 
-    It doesn't skip if the event belongs to another collection, or while earlier events are unread.
+    Such an event fails the shared change stream, so all its lanes restart with the same error. A
+    lane may jump to the current time only if its own next event is the oversized one. Otherwise it
+    would lose readable changes: those of an unaffected collection, or those before the event.
     """
     world = await make_world()
     options = {"lost_history": "now", "after": EventTooLargeError("too large")}
@@ -352,7 +357,11 @@ async def test_no_changes_are_skipped_if_another_writer_has_replaced_an_expired_
 
 @virtual_time
 async def test_a_position_from_another_mongodb_cluster_is_not_replaced():
-    """A position in the future is an error, even with MONGO_ON_HISTORY_LOST=now."""
+    """A position that lies in MongoDB's future is an error, even with MONGO_ON_HISTORY_LOST=now.
+
+    Such a position comes from another deployment, for example because MONGO_URI is wrong. The
+    marker must stay unchanged, so that the collection can resume once the mistake is fixed.
+    """
     world, lost = await _forgotten()
     world.source.now = ClusterTime(lost.position.token.cluster_time.seconds - 3600, 1)
     with pytest.raises(ForeignPositionError):

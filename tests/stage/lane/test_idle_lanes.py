@@ -128,9 +128,9 @@ async def test_an_idle_checkpoint_advances_only_as_far_as_its_own_change_stream(
 async def test_advancing_idle_checkpoints_does_not_skip_events_that_the_stream_loses(monkeypatch):
     """An event is republished if NATS loses it, even though its collection has since become idle.
 
-    The checkpoint write for the event is still pending when the periodic update of idle checkpoints
-    runs. Then mnc crashes and the stream loses the event. The updated checkpoint must not make the
-    next process skip it.
+    Every 30 seconds, mnc advances idle checkpoints by recording "no changes since the last save".
+    That would be false here, because the rate limit has delayed the save that covers the event. If
+    mnc then crashed and the stream lost the event, the next process would skip it.
     """
     monkeypatch.setattr("mnc.lane.checkpoint_writer.WriteBudget.reserve", lambda _, now: now + 99)
     world = World(duplicate_window_s=0)
@@ -200,10 +200,11 @@ async def test_a_shutdown_saves_every_idle_checkpoint_even_if_mongodb_is_slow(mo
 
 @virtual_time
 async def test_idle_collections_resume_long_after_the_checkpoint_collection_was_dropped():
-    """Idle collections resume from their recreated checkpoints, and not from their old markers.
+    """Idle collections survive a restart long after the checkpoint collection was dropped.
 
-    The markers were written before the drop, so they name the old checkpoint collection, and their
-    positions have left the oplog by the time of the restart.
+    mnc recreates the checkpoints and keeps advancing them, while the positions in the markers leave
+    the oplog. The next start must trust the new checkpoints, although some markers still refer to
+    the dropped checkpoint collection. Resuming from a marker would fail with an oplog gap.
     """
     world = World()
     async with run_and_cancelling(Process(world, *_NAMES).run):

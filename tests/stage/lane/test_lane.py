@@ -408,8 +408,9 @@ async def test_the_checkpoint_does_not_skip_an_event_that_arrives_during_a_marke
 async def test_a_lane_writes_its_marker_while_its_first_events_are_held_back_for_batching():
     """A starting lane writes its first marker at once, even if its events wait for a larger batch.
 
-    That write makes NATS search everything stored since the lane started. The search would be
-    slower later, when other collections have published their backlogs.
+    That write fences out the previous owner, and makes nats-server search all messages stored since
+    the lane started. If the lane waited until other collections had published their backlogs, the
+    search would be long and would delay publishing.
     """
     world = await make_world()
     lane = world.lane()

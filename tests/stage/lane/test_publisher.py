@@ -87,7 +87,11 @@ async def test_a_batch_whose_acknowledgement_is_lost_is_not_sent_again():
 
 @virtual_time
 async def test_a_batch_that_never_arrives_is_sent_again():
-    """The marker shows that nothing was stored, so the publisher retries with a new fence."""
+    """After a timeout, the publisher finds that its batch wasn't stored, and sends it again.
+
+    Before each retry, the publisher rewrites the marker, which changes the fence. So an earlier
+    attempt that arrives late is rejected instead of causing duplicates.
+    """
     stream, observer = await stream_with(NEVER_STORED, NEVER_STORED), RecordingObserver()
     publisher = publisher_of(stream, observer=observer)
     await publisher.publish(events(1, 3))
@@ -127,7 +131,11 @@ async def test_a_delayed_batch_of_a_cancelled_publisher_causes_no_duplicates(fau
 
 @virtual_time
 async def test_after_a_duplicate_error_only_the_missing_events_are_sent_again():
-    """The publisher reads the marker to find out which events of the batch are already stored."""
+    """JetStream rejects a whole batch if one message is a duplicate, and doesn't say which one.
+
+    Here an earlier attempt has stored events 2 and 3, and the batch has events 2 to 5. The
+    publisher learns that from the marker, and resends only 4 and 5.
+    """
     stream, observer = await stream_with(), RecordingObserver()
     publisher = publisher_of(stream, observer=observer)
     await publisher.publish(events(1, 1))

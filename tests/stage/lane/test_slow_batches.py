@@ -20,8 +20,9 @@ class _Keeper:
 async def test_a_lane_saves_its_deferred_checkpoint_when_a_batch_takes_over_a_second():
     """A checkpoint write that was postponed to spare MongoDB becomes urgent if NATS is slow.
 
-    The stream may then be losing its markers. One timer for all lanes triggers the write when a
-    batch has been unacknowledged for a second, and never for faster batches.
+    A slow batch may be the start of an outage in which the marker expires. A restart would then
+    resume from the lagging checkpoint, and publish duplicates. One timer for all lanes requests the
+    write when a batch has been unacknowledged for a second, and never for faster batches.
     """
     batches = SlowBatches()
     quick, first, second, after_a_pause = (_Keeper() for _ in range(4))

@@ -197,8 +197,9 @@ async def test_snapshot_documents_with_invalid_utf8_are_reported_and_still_publi
 async def test_a_snapshot_stops_if_another_run_has_already_published_documents():
     """A snapshot raises FenceLostError if an earlier attempt has moved the marker unnoticed.
 
-    Both attempts began at the same position, but a document was deleted in between. The stored
-    batch therefore holds other documents, and the second attempt must not count it as its own.
+    The first attempt stored documents 1 and 2. Then document 1 is deleted, so a second attempt from
+    the same position reads 2 and 3. Snapshot positions count documents, so the marker looks as if
+    that second batch were stored. Accepting it as such would skip document 3.
     """
     world = await make_world()
     for number in (1, 2, 3):
@@ -282,7 +283,11 @@ async def test_a_snapshot_can_take_longer_than_the_oplog_window():
 
 @virtual_time
 async def test_a_snapshot_started_by_an_earlier_mnc_version_is_resumed():
-    """The changes that the earlier version held back during its snapshot are published too."""
+    """After an upgrade, a snapshot that had published 60 of 100 documents publishes the other 40.
+
+    The earlier version published no live changes until its snapshot had ended. The current version
+    must also publish the changes made since that snapshot began, or they would be lost.
+    """
     world = await make_world()
     world.source.insert("users", 100)
     since = await world.source.current_token()

@@ -69,7 +69,9 @@ async def test_checkpoint_writes_are_throttled_only_if_markers_suffice_for_recov
 async def test_a_deferred_checkpoint_is_saved_when_nats_stops_answering():
     """A checkpoint write that the rate limit has postponed is made promptly in a NATS outage.
 
-    Otherwise a shutdown during the outage would cancel the lane before it saved the checkpoint.
+    A lane normally saves its checkpoint when it stops. But a lane that is stuck waiting for NATS is
+    cancelled at shutdown without doing so. If the marker then expired during the outage, the next
+    start would republish the events since the lagging checkpoint.
     """
     world = World()
     async with _with_deferred_checkpoint(world):

@@ -202,8 +202,9 @@ async def test_marker_cleanup_is_paced_by_server_time_not_by_latency(
 ):
     """Removing the old markers of 100 collections must not stall publishing.
 
-    The cleanup is spread out if each removal keeps the server busy, but not if only the network is
-    slow.
+    Each removal locks the stream while nats-server recounts its consumers. If that takes 100 ms,
+    mnc spreads the removals over about a minute. A network latency of 150 ms makes replies just as
+    slow, but locks nothing, so the cleanup must then finish within 12 seconds.
     """
     async with _world() as world:
         world.add_consumer("")

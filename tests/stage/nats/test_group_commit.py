@@ -247,7 +247,8 @@ async def test_an_intermittently_rejected_collection_is_sent_separately_until_it
 async def test_after_an_outage_each_lane_sends_one_separate_batch_before_sharing_again(error):
     """If a batch merged from several lanes gets no answer, each of those lanes gets the error.
 
-    Each lane then publishes by itself, and its batches are merged again after one success.
+    mnc can't tell whether one of the lanes caused the failure. So each lane publishes alone until
+    it has stored a batch, which keeps a faulty lane from failing the others again.
     """
     stream, lanes = _Stream(), range(1, 6)
     stream.errors[3] = error("no answer")

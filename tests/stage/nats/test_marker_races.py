@@ -86,9 +86,10 @@ async def test_a_marker_renewal_during_a_position_read_keeps_the_fence_valid(mon
 async def test_a_renewed_marker_does_not_hide_a_late_event_of_the_previous_owner(monkeypatch):
     """Rewriting a marker to keep it from expiring must not conceal an event that it doesn't cover.
 
-    The previous owner's event arrives without a marker, just after the new owner has read the
-    position. The new owner then rewrites the old marker. A third owner must still find the event,
-    or it would publish a duplicate.
+    Without atomic batches, a crash can leave an event without its marker, so a starting lane also
+    looks for events after the marker. Here such an event arrives just after the new owner has
+    looked. If that owner copied the old marker to the stream's end, the next owner would miss the
+    event and publish it again.
     """
     server, search = FakeNatsServer(unix_time), renewal.last_positions
 
@@ -114,8 +115,9 @@ async def test_a_renewed_marker_does_not_hide_a_late_event_of_the_previous_owner
 async def test_a_writer_does_not_reuse_cached_state_for_a_different_marker():
     """When two instances publish a collection in turn, neither relies on what it last published.
 
-    The first instance omits the `Mnc-Previous` header, which would point to the wrong preceding
-    event. The second instance's outdated fence is rejected, even after it has reread the position.
+    A publishes event 1, B event 2, and A event 3. The header `Mnc-Previous` points to the preceding
+    event, so that consumers can detect gaps. A knows only of event 1, so it must omit the header.
+    B's next batch, with the fence from event 2, is rejected even after B has reread the position.
     """
     server = FakeNatsServer(unix_time)
     async with _owner(server) as port, _owner(server) as other:

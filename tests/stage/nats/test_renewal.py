@@ -115,7 +115,9 @@ async def test_markers_are_renewed_at_a_quarter_of_the_maximum_age_of_the_stream
 async def test_stream_growth_triggers_marker_renewal_except_for_closed_writers(monkeypatch):
     """After the stream grows by 9 MB, an idle collection's marker is rewritten at the stream's end.
 
-    This doesn't apply to a collection that the instance no longer owns, whose writer is closed.
+    To replace a marker, nats-server reads everything stored after it, so a marker far behind would
+    slow down the collection's next batch. A collection that the instance no longer owns (its writer
+    is closed) is left alone.
     """
     stream = _Stream(monkeypatch)
     await stream.own("users")

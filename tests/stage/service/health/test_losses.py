@@ -102,7 +102,8 @@ async def test_an_oplog_gap_is_reported_for_existing_and_newly_created_collectio
 async def test_clearing_a_repaired_data_loss_keeps_a_loss_that_was_recorded_meanwhile():
     """If a collection skips changes twice, a snapshot for the first gap doesn't clear the second.
 
-    Both gaps are stored in one record in MongoDB, which must therefore not be deleted.
+    Both gaps are merged into one record in MongoDB. The snapshot began before the second gap, so it
+    may lack those changes. Deleting the record would end the alert while data is still missing.
     """
     losses = World().store.losses
     await losses.record(Kind.CHANGES_SKIPPED, _USERS, since_s=1, until_s=2)

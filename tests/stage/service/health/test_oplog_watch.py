@@ -47,8 +47,9 @@ def test_the_oplog_alarm_fires_when_a_third_of_the_window_or_one_hour_is_left(
 ):
     """The alarm warns that a position will soon leave the oplog. The earlier threshold applies.
 
-    A 48-hour oplog raises the alarm at a lag of 32 hours, and a 2-hour oplog at one hour. A lag of
-    6 minutes on a 30-minute oplog raises none.
+    A 48-hour oplog raises the alarm at a lag of 32 hours, and a 2-hour oplog at one hour. But the
+    lag must also exceed a quarter of the window, or a short oplog would always raise the alarm: a
+    lag of 6 minutes on a 30-minute oplog raises none.
     """
     assert is_ending(lag_s=lag_h * _HOUR, window_s=window_h * _HOUR) == expected
 
@@ -139,7 +140,11 @@ async def test_the_oplog_alarm_also_covers_the_position_of_discovery():
 
 @virtual_time
 async def test_the_oplog_alarm_fires_for_a_paused_collection_before_the_oplog_first_rolls_over():
-    """The alarm fires when the growing oplog is 90% full, and clears when the oplog is enlarged."""
+    """The alarm that a position will soon leave the oplog also works before the oplog is full.
+
+    Such an oplog has discarded nothing yet, so mnc estimates the time left from its growth. The
+    alarm is off at 40% full, on at 90% ten hours later, and off again once the oplog is enlarged.
+    """
     world = World()
     world.source.oldest = ClusterTime(0, 0)
     world.source.oplog_size = OplogSize(100, 1000)

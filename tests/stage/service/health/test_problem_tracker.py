@@ -25,7 +25,11 @@ def _lost(*names):
 @pytest.mark.parametrize(("retries", "levels"), [(1, []), (20, ["error", "info"])])
 @virtual_time
 async def test_a_flapping_problem_neither_resets_its_metric_nor_floods_the_log(retries, levels):
-    """A recurring problem logs one error and one recovery. A single brief one logs nothing."""
+    """A problem that vanishes for five seconds at each retry counts as one continuous problem.
+
+    Its metric stays up in between, or a Prometheus alert's `for` period would never elapse. The log
+    gets one error and one recovery. A problem that occurs once for 20 seconds logs nothing.
+    """
     problems = []
     with capture_logs() as logs:
         async with run_and_cancelling((tracker := ProblemTracker(problems, Lifecycles())).run):
@@ -80,7 +84,12 @@ async def test_a_problem_is_announced_when_it_starts_spreads_and_is_resolved():
 @pytest.mark.parametrize("query", ["read", "estimate"])
 @virtual_time
 async def test_an_instance_stays_unready_while_its_snapshot_queries_time_out(query, monkeypatch):
-    """Retries don't clear the problem `snapshot_blocked` until a query succeeds."""
+    """An instance doesn't look healthy while it retries a snapshot query that keeps timing out.
+
+    Each attempt takes a minute to fail. If starting an attempt cleared the problem
+    `snapshot_blocked`, readiness would hide the failure most of the time. Only a successful query
+    clears it.
+    """
 
     async def time_out(*_, **__):
         await trio.sleep(60)

@@ -168,7 +168,10 @@ async def test_a_metrics_scrape_completes_when_a_concurrent_scrape_is_cancelled(
 
 
 async def test_a_large_scrape_is_not_held_in_memory_at_its_full_size(ask, probes, monkeypatch):
-    """The metrics of 20,000 collections would otherwise take 100 MB for each slow client."""
+    """A large `/metrics` response is kept compressed until it is sent, and still arrives intact.
+
+    The metrics of 20,000 collections would otherwise take 100 MB for each slow client.
+    """
     monkeypatch.setattr("mnc.service.http.app._PLAIN_BYTES", 100_000)
     line = b'mnc_lane_capturing{collection="tenant_%d",database="shop"} 1.0\n'
     probes.exposition = [(line % number) * 400 for number in range(200)]
@@ -308,7 +311,11 @@ class CountingEvents:
 
 
 async def test_live_events_are_fetched_only_when_the_client_requests_them(nursery):
-    """A request for `/page.json` without the `after` parameter doesn't read the NATS stream."""
+    """`/page.json` reads the latest events from NATS only if the request has the parameter `after`.
+
+    The web UI passes `after` to get its list of events. A client that only polls the status causes
+    no reads of the stream.
+    """
     events = CountingEvents()
     port = await start_server(nursery, build_app(FakeProbes(), events=events))
     async with httpx.AsyncClient(trust_env=False) as client:
