@@ -41,8 +41,9 @@ def test_the_restart_delay_depends_on_the_type_of_error(error, first_s, last_s):
 def test_a_lost_position_is_retried_if_the_settings_allow_skipping_changes():
     """With MONGO_ON_HISTORY_LOST=now, a lane whose position has left the oplog is restarted.
 
-    A lane whose position is later than MongoDB's current time stays stopped, even with that
-    setting.
+    A position later than MongoDB's current time is different: it belongs to another MongoDB
+    deployment, so MONGO_URI may be wrong. That lane stays stopped even with the setting, instead of
+    publishing the other deployment's changes.
     """
     asked = {"attempt": 1, "rng": Highest(), "lost_history": "now"}
     assert restart_delay_s(PositionLostError("rolled over"), **asked) == 0.1

@@ -50,7 +50,12 @@ def test_a_shell_reads_a_quoted_name_as_one_argument(shell, name, tmp_path):
 
 @pytest.mark.parametrize("name", _NAMES)
 def test_a_quoted_name_copied_from_json_output_cannot_inject_shell_commands(name, tmp_path):
-    """Users copy suggested commands from the JSON log or `/readyz`, backslashes included."""
+    """`mnc` suggests shell commands that contain collection names, also in JSON logs and `/readyz`.
+
+    JSON adds a backslash before each double quote, which breaks ordinary shell quoting if a user
+    pastes the command as it is. Even then, a name such as `it's; touch oops; 'tis` must not run
+    `touch`.
+    """
     _arguments("bash", json.dumps(shell_word(name))[1:-1], tmp_path)
     assert list(tmp_path.iterdir()) == []
 
@@ -94,7 +99,11 @@ def test_console_output_keeps_its_styles_but_escapes_control_characters_in_text(
 
 @pytest.mark.parametrize("name", _NAMES)
 def test_the_console_log_prints_suggested_commands_ready_to_paste(name):
-    """Python's `repr` would put backslashes before the quotes."""
+    """The text log prints a suggested command, such as `mnc resume NAME`, as it must be typed.
+
+    Formatting that field with Python's `repr` would put backslashes before the quotes around the
+    name, and break the command. Control characters in the other fields are still escaped.
+    """
     configure_logging("info", "console", log := io.StringIO())
     command = f"`mnc resume {collection_argument(name)}`"
     structlog.get_logger().info(_CONTROLS, collection=_CONTROLS, names=[_CONTROLS], remedy=command)

@@ -34,11 +34,12 @@ def test_replayed_events_get_a_new_token_a_new_message_id_and_a_progress_header(
 
 
 def test_a_replayed_event_that_triggers_a_snapshot_ends_the_rewind():
-    """A collection renamed to a watched name may need a snapshot, as its documents have no events.
+    """If `mnc rewind` replays a rename that starts a snapshot, the snapshot replaces the rewind.
 
-    If `mnc rewind` replays such a rename, a new snapshot replaces the rest of the replay. The
-    snapshot's position must follow the rewind's, because the rename's original position would move
-    the marker backwards.
+    Renaming a collection to a watched name can start a snapshot, because MongoDB emits no events
+    for its documents. When that rename is replayed, the snapshot must begin at the position where
+    the rewind would have ended. Beginning at the rename's original position would move the marker
+    backwards, and a restart would then publish later changes twice.
     """
     rename = with_progress(event(2).replace(headers="a: b\r\n"), Snapshot(token(2)))
     (message,) = rewound([rename], _REWIND)

@@ -57,10 +57,12 @@ def decided(found, *, oldest=0):
     ],
 )
 def test_a_migrated_collection_resumes_after_its_last_published_event(found, oldest, start):
-    """`mnc migrate` chooses where mnc starts when it takes over from a previous connector.
+    """`mnc migrate` takes over from a previous connector without skipping or repeating an event.
 
-    If the collection's last event isn't in the stream or has left the oplog, the previous
-    connector's newest resume token is used instead.
+    That connector's saved resume token may be behind or ahead of what it really published, so the
+    collection resumes after its last event in the stream. If the stream has no such event, or the
+    event has left the oplog, mnc falls back to the newest resume token that the previous connector
+    is known to have reached.
     """
     decision = decided(found, oldest=oldest)
     assert decision.token == token(start)

@@ -179,8 +179,9 @@ async def test_a_stream_reader_whose_consumers_keep_being_deleted_fails_on_every
 ):
     """`mnc` reads a stream with a temporary consumer, and creates a new one if NATS deletes it.
 
-    If that keeps happening, every read must raise an error rather than return no messages. A CLI
-    command that reads to the stream's end gives up only after consecutive errors, so it would hang.
+    If that keeps happening, every read must raise an error. A CLI command that reads to the
+    stream's end gives up only after several consecutive errors. If some reads returned an empty
+    result instead, they would reset that count, and the command would retry forever.
     """
     follower = StreamFollower(
         _Refusing("Consumer Deleted"),

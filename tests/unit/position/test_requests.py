@@ -77,8 +77,9 @@ def test_a_rewind_to_a_future_time_does_not_change_the_position():
 def test_a_pause_leaves_the_position_unchanged_and_a_resume_requires_a_lane_restart():
     """`mnc pause` and `mnc resume` each store a request in the collection's checkpoint.
 
-    A pause request doesn't move the position. A resume request is cleared only by the lane's
-    startup code, so a pending one counts as a reason to start the lane again.
+    A pause request must not move the position, so that the collection later continues without a
+    gap. A lane handles requests only when it starts. So if a resume request is pending for a lane
+    that is already running, the lane must be restarted, or the request would never be cleared.
     """
     for pause in ("pause", "paused"):
         assert carry_out(_QUIET, Requests(pause=pause)) == (_QUIET, NO_REQUESTS)

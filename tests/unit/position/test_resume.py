@@ -57,8 +57,10 @@ def test_a_legacy_checkpoint_is_used_only_if_it_has_the_markers_sequence_number(
 ):
     """A checkpoint that is ahead of the marker is safe to resume from if no change lies in between.
 
-    Checkpoints from older versions of mnc don't record that. So mnc trusts one only if it refers to
-    the stream's current marker, and otherwise resumes from the marker.
+    Checkpoints from older versions of mnc don't record that, but they have the sequence number of
+    the marker that was current when they were saved. If the stream's marker has that number,
+    nothing was published in between, so the collection was merely idle. Otherwise the stream may
+    have lost events, and mnc resumes from the marker so as not to skip them.
     """
     copy = CheckpointWithoutRecord(position=Position(token=token(5)), stream_seq=stream_seq)
     reached = resume_from(marked(checkpoint(3, stream_seq=9)), copy)

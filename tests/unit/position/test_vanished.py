@@ -34,8 +34,10 @@ def test_a_replaced_stream_counts_as_data_loss_but_a_purge_or_expiry_does_not(
 ):
     """At startup, the stream has none of a collection's messages, although some were published.
 
-    If the stream was recreated, mnc reports lost events. After a purge, it warns of duplicates
-    instead if messages were stored after the checkpoint, because it resumes from that checkpoint.
+    If the stream was recreated, mnc reports lost events, unless they had expired anyway. A purge
+    loses nothing by accident, but it removes the marker, so mnc resumes from the checkpoint, which
+    may lag. If the stream had stored messages after that checkpoint, their events may be published
+    again, and mnc warns of duplicates up to the time `until_s`.
     """
     history = _PURGED._replace(**stream)
     assert has_lost_events(_SAVED, history) == is_lost

@@ -228,7 +228,11 @@ async def test_lossy_decoding_is_logged_at_most_once_a_minute_per_cause(lane):
 
 @virtual_time
 async def test_the_log_suggests_mnc_snapshot_for_a_collection_that_already_has_a_position(lane):
-    """MONGO_SNAPSHOT only triggers an initial snapshot for new collections."""
+    """Turning on MONGO_SNAPSHOT takes no initial snapshot of a collection that was watched before.
+
+    An operator might wait in vain for the existing documents. So when such a collection resumes,
+    the log names the command that publishes them.
+    """
     checkpoint = LaneProgress(position=Position(token=ResumeToken("82")), stream_seq=StreamSeq(1))
     with capture_logs() as logs:
         lane.acquired(checkpoint, takes_snapshots=True)

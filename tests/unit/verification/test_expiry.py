@@ -1,4 +1,7 @@
-"""`mnc verify` knows from a stream's limits and links which events may have expired."""
+"""`mnc verify` works out which events retention may have removed from the stream.
+
+A document whose events have merely expired must not be mistaken for one that mnc failed to publish.
+"""
 
 import math
 
@@ -39,7 +42,9 @@ def test_verify_assumes_expired_events_only_if_a_stream_limit_could_have_removed
     """`mnc verify` compares each document in MongoDB with its latest event in the stream.
 
     A document may have no event because retention removed it, but only some limits can do that. For
-    example, a size limit removes events with `discard: old`, but not with `discard: new`.
+    example, a size limit removes events with `discard: old`, but not with `discard: new`. `link` is
+    the header in which the collection's oldest remaining event names its predecessor: 0 means that
+    there was none, so nothing has expired, and None means unknown.
     """
     assert horizon(_info(config), has_id=True, first_seq=_OLDEST, link=link) == expected
 

@@ -42,9 +42,11 @@ async def test_a_failed_srv_lookup_is_retried_on_each_health_check(monkeypatch):
 
 
 def test_resetting_connection_pools_tolerates_a_member_discovered_at_the_same_time(monkeypatch):
-    """PyMongo may add a replica set member while mnc is looping over the members' connection pools.
+    """`mnc` can replace its pooled MongoDB connections while PyMongo is discovering a new member.
 
-    The loop must not fail. It skips the new member's pool, which has no old connections to close.
+    `mnc` loops over PyMongo's dictionary of replica set members to reset each member's pool.
+    PyMongo's monitor threads may add a member meanwhile, which must not make the loop raise. The
+    new member is skipped, because it has no old connections.
     """
     connection = MongoConnection("mongodb://a/shop", app_name="test")
     renewed, servers = [], {}
@@ -84,7 +86,11 @@ def test_an_unknown_compressor_is_logged_and_ignored():
     ],
 )
 def test_uri_options_override_defaults_except_for_the_socket_timeout(options, name, value):
-    """A socket timeout would interrupt a long search through the oplog."""
+    """Options in MONGO_URI take precedence over mnc's defaults, but `socketTimeoutMS` is ignored.
+
+    A change stream that resumes far back may scan the oplog for a long time before it replies. A
+    socket timeout would abort that scan, and every retry would begin the same scan again.
+    """
     connection = MongoConnection(f"mongodb://h/shop{options}", app_name="test")
     pool = connection.client.options.pool_options
     found = pool.metadata["application"]["name"] if name == "appname" else getattr(pool, name)
@@ -123,7 +129,11 @@ def test_an_invalid_read_preference_is_a_config_error(options, said):
 
 
 def test_all_calls_go_to_the_same_mongos():
-    """Another mongos is selected only when the preferred one is unavailable."""
+    """If MONGO_URI lists several mongos routers, mnc uses the same one while it is available.
+
+    A cursor exists only on the mongos that opened it, so a `getMore` sent to another one would
+    fail.
+    """
     choose = MongoConnection("mongodb://a,b/shop", app_name="test").client.options.server_selector
     a, b, c = (ServerDescription((name, 27017)) for name in "abc")
     assert choose([c, a, b]) == choose([b, c, a]) == [a]

@@ -1,4 +1,8 @@
-"""pymongo's errors are translated by their codes, or by the text of pymongo 4.20."""
+"""PyMongo's errors are translated into mnc's own errors, which name the cause and a fix.
+
+Most errors are recognised by their code. The others are recognised by their message, as PyMongo
+4.20 words it.
+"""
 
 import bson
 import pytest
@@ -131,8 +135,9 @@ def test_a_removed_shard_error_is_reported_as_a_lost_resume_position(refused):
 def test_a_server_overload_error_sets_the_retry_backoff(meaning, reply, backoff_s):
     """If MongoDB reports that it is overloaded, mnc waits before it retries.
 
-    PyMongo has already retried with growing delays, so mnc waits eight times the base delay. The
-    base is 100 ms, unless the server's reply has a `baseBackoffMS`.
+    PyMongo has already retried twice, doubling a base delay each time. mnc continues that series
+    with eight times the base, so that it doesn't add to the overload. The base is 100 ms, unless
+    the server's reply has a `baseBackoffMS`.
     """
     labels = ["SystemOverloadedError", "RetryableError"]
     refused = OperationFailure(_SECRET, 462, {"errorLabels": labels, **reply})

@@ -121,9 +121,11 @@ def test_a_reader_leaves_a_secondary_that_disappears_lags_or_becomes_primary(mem
 def test_a_member_that_stops_matching_the_read_preference_is_dropped_even_if_no_other_matches(
     preference, chosen_from, left
 ):
-    """For example, with the read preference `primary`, mnc stops reading a primary that steps down.
+    """With the read preference `primary`, for example, mnc stops reading a primary that steps down.
 
-    If mnc kept reading that member, it wouldn't notice that the replica set has lost its majority.
+    That applies even if no new primary is elected. The next read then fails with an error that says
+    that no member matches. Otherwise mnc would silently keep reading from a member that the
+    operator has ruled out.
     """
     read = ReadMember(preference)
     chosen(read, chosen_from)

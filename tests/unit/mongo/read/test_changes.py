@@ -66,8 +66,10 @@ def _update(token, **fields):
 def test_an_oversized_event_read_field_by_field_gets_no_fields_from_other_events():
     """An event over 16 MiB is fetched in parts, by reopening the change stream per large field.
 
-    Between two reads, an earlier event may start to match the user's filter and be returned first.
-    That event's fields must not end up in the oversized event.
+    The user's pipeline may filter on `fullDocument`, which MongoDB looks up anew on each read. So
+    an earlier event that was filtered out at first may match on a later read, and arrive ahead of
+    the oversized event. mnc must skip it, or it would publish the oversized event with another
+    event's document.
     """
     event = _update("2", fullDocument={"n": 2}, updateDescription={"n": 2})
     server = _Oplog([event], [_update("1", fullDocument={"n": 1}), event])

@@ -1,4 +1,4 @@
-"""A hidden field that no document has is reported, however many collections are watched."""
+"""`mnc check` finds typos in the list of fields to hide, however many collections are watched."""
 
 from mnc.model import Namespace
 from mnc.mongo.read.filter_probes import find_fields

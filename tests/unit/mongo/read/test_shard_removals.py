@@ -1,4 +1,8 @@
-"""A cursor is reopened for another kind of lookup only if no removed shard has unread events."""
+"""A change stream keeps its cursor while a removed shard may still have unread events.
+
+`mnc` sometimes reopens a cursor just for speed, to switch between MongoDB's `updateLookup` and
+fetching updated documents in bulk. But a new cursor can't read a shard that has been removed.
+"""
 
 from types import SimpleNamespace
 

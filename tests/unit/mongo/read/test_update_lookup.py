@@ -1,4 +1,8 @@
-"""The compiled code and Python find the same updates and ids, and so look up the same documents."""
+"""Under load, mnc fetches updated documents in bulk instead of using MongoDB's `updateLookup`.
+
+A C extension finds the updates and their ids in raw BSON, and Python code is the fallback. Both
+must find the same ones, or an event could get the wrong document.
+"""
 
 from unittest.mock import patch
 
@@ -96,7 +100,9 @@ def test_an_update_event_with_an_unknown_layout_is_rejected_for_bulk_lookup(fiel
 def test_the_c_scanner_declines_a_resume_token_truncated_within_its_collection_uuid():
     """The C code that finds updates in raw BSON reads the collection's UUID from the resume token.
 
-    If the token ends in the middle of the UUID, the C code returns None instead of a result.
+    `mnc` needs the UUID to fetch the updated documents from the right collection. If the token ends
+    in the middle of the UUID, the C code must give up and return None, rather than read past the
+    token's end.
     """
     assert _compiled(Events.of([_update(_id={"_data": _token()["_data"][:50]})])) is None
 

@@ -101,10 +101,11 @@ def test_a_kv_bucket_with_a_wrong_or_missing_source_gets_a_new_source_config(fou
 
 
 def test_updating_a_kv_bucket_from_an_earlier_mnc_version_is_optional():
-    """A key-value bucket from an older mnc still works, so its config update isn't mandatory.
+    """A key-value bucket from an older mnc still works, even if its config can't be updated.
 
-    The update enables message TTLs. It also refills the bucket if oversized documents were put in
-    the object store, because older versions let those documents expire.
+    The planned update enables message TTLs, so that tombstones can expire. If the bucket refers to
+    oversized documents in the object store, where older versions let them expire, the update also
+    changes the bucket's `sources`. That makes NATS fill the bucket from the event stream again.
     """
     found = _of_earlier_version()
     plan = plan_bucket(_WANTED, found, _EVENTS, generation=_generation(71))
@@ -399,8 +400,10 @@ def _value(**fields):
 def test_a_kv_bucket_that_is_ahead_of_its_stream_is_inconsistent(newest, expected):
     """A key-value bucket has a copy of event 51, but the stream that fills it ends at event 50.
 
-    So the stream has lost messages or was recreated. A bucket is also inconsistent if its newest
-    message is a tombstone that nats-server wrote because an event expired (`MaxAge`).
+    So the stream has lost messages or was recreated. Its next event will be number 51 again, and
+    NATS would skip that event as already copied. A bucket is also inconsistent if its newest
+    message is a delete marker that nats-server wrote when an event expired (`MaxAge`). That marker
+    makes a document look deleted although it still exists in MongoDB.
     """
     assert is_sound(newest, None, last_event=50) == expected
 
@@ -462,7 +465,9 @@ def test_a_payload_bucket_has_the_replica_count_and_max_age_of_its_stream():
 def test_the_subject_of_a_payload_chunk_identifies_the_object_it_belongs_to(name):
     """An oversized payload is stored in the object store as chunks plus one metadata message.
 
-    The chunks' subject contains the object's name, so mnc can derive the subject of the metadata.
+    An interrupted upload leaves chunks without metadata, which waste storage until mnc purges them.
+    To recognise such chunks, mnc must be able to derive the subject of their metadata message from
+    the chunks' own subject.
     """
     subject = _BUCKET.chunks_subject(name, "Nuid1")
     assert _BUCKET.owner_of_chunks(subject) == _BUCKET.meta_subject(name)

@@ -66,10 +66,12 @@ def test_a_stream_source_defaults_to_all_subjects_from_the_first_message():
 
 
 def test_a_failed_stream_source_counts_towards_lag_but_not_towards_idle_time():
-    """For a stream that copies from other streams, mnc summarises the state of those sources.
+    """A key-value bucket copies events from its `sources`, and mnc monitors that via STREAM.INFO.
 
     The lag is the sum of all sources' pending messages. The idle time is the longest time without
-    contact, but only among the sources that report no error.
+    contact with a source, and mnc restarts the copying if that time gets too long. The restart is
+    meant for a source that stalls silently, so a source that reports an error is left out of the
+    idle time.
     """
     failed = {"lag": 4, "active": 90 * _NS, "error": {"code": 500}}
     info = info_with(sources=[{"lag": 3, "active": 2 * _NS}, failed])
@@ -110,8 +112,9 @@ def test_stream_info_without_a_last_sequence_number_is_an_error():
 def test_a_desired_replica_is_pending_until_it_is_assigned(cluster, pending):
     """While a stream gains replicas, NATS lists the servers that it has chosen under `desired`.
 
-    mnc treats such a server as pending until it also appears as the stream's leader or as a
-    replica.
+    `mnc` treats such a server as pending until it also appears as the stream's leader or as a
+    replica. mnc doesn't change the stream's size limit during that time, because the new replica
+    could then reserve more storage than its server has.
     """
     desired = {"replicas": [{"name": it} for it in "abc"]}
     reply = {"cluster": cluster | {"desired": desired}}

@@ -88,7 +88,12 @@ def test_randomly_dropped_connections_leak_no_asyncio_tasks():
 
 
 def test_closing_the_client_after_a_rejected_login_closes_its_socket():
-    """nats-py can be cancelled between marking the client closed and closing the socket."""
+    """No socket leaks if a connection attempt is cancelled just as NATS rejects the login.
+
+    nats-py first marks its client as closed, and then closes the socket. A cancellation between the
+    two steps leaves the socket open, so mnc's `close()` must close the socket even if the client
+    already counts as closed.
+    """
     has_gone = asyncio.Event()
 
     async def refuse(reader, writer):

@@ -124,7 +124,12 @@ def test_connection_errors_are_described_without_addresses_or_subjects(error, de
 
 @pytest.mark.parametrize("error", [TimeoutError(), nats.errors.Error("nats: empty response from")])
 def test_a_missing_server_greeting_suggests_toggling_tls_handshake_first(error):
-    """The error advises setting NATS_TLS_HANDSHAKE_FIRST, or unsetting it if it is already set."""
+    """If no INFO line arrives after connecting, the two sides may disagree on when TLS begins.
+
+    A server with `handshake_first` waits for the TLS handshake, whereas other servers send INFO
+    first. So the error advises setting NATS_TLS_HANDSHAKE_FIRST, or unsetting it if it is already
+    set.
+    """
     text = describe(error, greeting=True)
     assert "set NATS_TLS_HANDSHAKE_FIRST=true" in text
     text = describe(error, greeting=True, handshake_first=True)

@@ -200,10 +200,12 @@ async def test_sending_a_large_batch_yields_to_other_tasks(send):
 
 
 async def test_a_non_atomic_batch_yields_while_encoding_but_is_sent_in_one_step():
-    """A batch sent as ordinary messages needs one socket write, so that nothing is interleaved.
+    """A batch of ordinary messages is sent without letting another task publish in between.
 
-    Encoding the messages beforehand takes time, so that part lets other async tasks run after 512
-    messages.
+    JetStream stores each of these messages only if it directly follows the previous one
+    (`Nats-Expected-Last-Msg-Id`), so another collection's message would break off the batch.
+    Encoding happens beforehand, and does yield after 512 messages, so that a large batch doesn't
+    stall other tasks.
     """
     short, long = [await _sent_by_step(partial(_send_chain, count=count)) for count in (512, 999)]
     assert set(short) == {0, 513}

@@ -37,8 +37,10 @@ def test_a_marker_round_trips_through_its_json_encoding():
 def test_a_rewritten_marker_keeps_the_sequence_numbers_and_unknown_fields_of_the_original():
     """`mnc` periodically copies an idle collection's marker to the end of the stream.
 
-    The copy records the sequence numbers of the original marker and of the last event, so the
-    lane's fence stays valid. Fields that a newer version of mnc has added are copied too.
+    The lane isn't told, and still knows the marker by its original sequence number, 70. So the copy
+    records that number in the field `renews`, or the lane would take the copy for another
+    instance's write. The sequence number of the last event, and fields that a newer version of mnc
+    has added, are preserved too, even in a copy of the copy.
     """
     original = _stored(to_json({**_POSITION, "previous": -1, **_UNKNOWN}))
     payload = original.encode_renewed(covers=80)
@@ -50,8 +52,10 @@ def test_a_rewritten_marker_keeps_the_sequence_numbers_and_unknown_fields_of_the
 def test_the_final_marker_of_a_dropped_collection_gets_a_new_fence_and_keeps_unknown_fields():
     """When mnc stops watching a dropped collection, it writes a last marker, flagged `released`.
 
-    That marker is a copy of the previous one, including fields from newer versions of mnc. It omits
-    the field `renews`, which would keep the old fence valid and let a stalled instance publish.
+    That marker is a copy of the previous one, including fields from newer versions of mnc. An
+    ordinary copy has the field `renews`, with the original's sequence number, so that a lane with
+    the original's fence can go on publishing. The last marker must omit that field, or a stalled
+    instance could wake up and publish its old batch.
     """
     payload = _stored(to_json({**_POSITION, **_UNKNOWN, "renews": 5})).encode_released(covers=70)
     assert payload == to_json({**_POSITION, **_UNKNOWN, "released": True, "covers": 70})
@@ -60,9 +64,9 @@ def test_the_final_marker_of_a_dropped_collection_gets_a_new_fence_and_keeps_unk
 def test_a_stale_sequence_number_in_the_final_marker_of_a_dropped_collection_is_ignored():
     """The last marker of a dropped collection must invalidate the old fence, to stop late batches.
 
-    In other markers, the field `renews` holds an earlier marker's sequence number, which remains
-    the fence. Older versions of mnc copy that field into the last marker too, where it must not
-    apply.
+    When mnc copies a marker, the field `renews` normally keeps the original's sequence number (here
+    5) valid as the fence. Older versions of mnc left that field in a dropped collection's last
+    marker too. It is ignored there, so the fence is that marker's own sequence number, 70.
     """
     assert _stored(to_json({**_POSITION, "renews": 5, "released": True})).fence == 70
 

@@ -1,4 +1,8 @@
-"""A resize waits for pending replicas: a stream for its own, a bucket also for its stream's."""
+"""`mnc` doesn't change a size limit while NATS is still adding a replica.
+
+A stream waits for its own new replicas. Its payload bucket (the object store for oversized events)
+shares storage with the stream, so the bucket also waits for the stream's replicas.
+"""
 
 import pytest
 import trio

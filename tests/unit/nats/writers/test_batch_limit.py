@@ -1,4 +1,8 @@
-"""All collections share the atomic batch limit, so only a "batch too long" error lowers it."""
+"""`mnc` learns from rejections how many messages the server allows in an atomic batch.
+
+The learnt limit applies to all collections, so lowering it after an unrelated error would slow them
+all down.
+"""
 
 import trio
 from tests.fakes.virtual_time import virtual_time

@@ -1,4 +1,7 @@
-"""Where a discovery without a checkpoint begins, so that it misses no collection's first change."""
+"""Where discovery, the search for new collections, starts if it has no checkpoint of its own.
+
+Starting too late would miss the first changes of a collection that was created in the meantime.
+"""
 
 import pytest
 from tests.fakes.values import NAMESPACE, token
