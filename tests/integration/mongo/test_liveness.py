@@ -16,8 +16,8 @@ from tests.support.servers import failing
 from tests.support.waiting import wait_until
 
 from mnc.config.change_streams import CaptureOptions
-from mnc.mongo.pymongo_internals import liveness
 from mnc.mongo.connection.client import MongoConnection
+from mnc.mongo.pymongo_internals import liveness
 from mnc.mongo.read.change_source import MongoChangeSource
 from mnc.mongo.read.cursor import ChangeCursor
 

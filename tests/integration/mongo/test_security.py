@@ -21,8 +21,8 @@ from mnc.config.change_streams import CaptureOptions
 from mnc.errors import ConfigError, SourceError, SourceUnavailableError
 from mnc.model import Epoch, Namespace, StreamSeq
 from mnc.mongo.checkpoints.checkpoint_store import MongoCheckpointStore
-from mnc.mongo.pymongo_internals import liveness
 from mnc.mongo.connection.client import MongoConnection
+from mnc.mongo.pymongo_internals import liveness
 from mnc.mongo.read.change_source import MongoChangeSource
 from mnc.mongo.read.cursor import ChangeCursor
 from mnc.position.model import LaneProgress, Position
