@@ -170,6 +170,7 @@ def test_a_sink_works_within_the_limits_of_a_hosted_database(make_world, tmp_pat
     )
     sink = world.sink("users", POSTGRES_URL="", POSTGRES_URL_FILE=str(url_file))
     sink.wait_for("the table is complete")
+    world.wait_for_rows(f"select count(*) from {role}.users", [(3,)])
     world.query(
         "create function slow() returns trigger language plpgsql as"
         " 'begin perform pg_sleep(0.1); return null; end';"

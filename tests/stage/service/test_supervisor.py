@@ -335,6 +335,7 @@ async def test_an_instance_stays_unready_during_slow_restarts_of_a_failing_lane(
         world.stream.publish_faults = Script()
         await trio.sleep(60)
         assert process.is_ready
+        assert world.is_exact("users")
 
 
 @virtual_time

@@ -117,5 +117,7 @@ def test_a_lost_request_times_out_on_a_congested_link():
     longer explains the missing reply, even if other data is still being uploaded.
     """
     connection = Connection()
+    connection.play(lambda now_s: Traffic(int(1000 * now_s), 1), pongs_from_s=9, until_s=8)
+    assert connection.liveness.delays_answer(0, due_at_s=5, now_s=8)
     connection.play(lambda now_s: Traffic(int(1000 * now_s), 1), pongs_from_s=9, until_s=11)
     assert not connection.liveness.delays_answer(0, due_at_s=5, now_s=11)
