@@ -53,11 +53,11 @@ async def test_a_shared_batch_is_rejected_if_any_of_its_collections_has_a_stale_
 
 
 async def test_rewriting_the_marker_at_an_old_position_does_not_hide_a_newer_event(jetstream):
-    """Stored events count towards the position even if a later marker has an older position.
+    """A collection resumes after its last stored event, even if an outdated marker follows it.
 
-    After a failed batch, mnc rewrites the old marker before it checks which events were stored. An
-    event that mnc found before the rewrite must still be found afterwards, or it would be published
-    twice.
+    An interrupted batch has stored event 2 without its marker, so the marker still names event 1.
+    To fence out the rest of that batch, mnc writes this marker again, which puts it after event 2.
+    If mnc then trusted the marker alone, it would publish event 2 twice.
     """
     port = jetstream.port
     fence = await port.publish(batch_of(jetstream, 1))
