@@ -16,7 +16,13 @@ from tests.stage.process import Process, World
 from tests.support.soak import seeds
 from trio_util import run_and_cancelling
 
-from mnc.errors import FenceLostError, OutcomeUnknownError, SourceUnavailableError, StreamFullError
+from mnc.errors import (
+    FenceLostError,
+    NatsRefusedError,
+    OutcomeUnknownError,
+    SourceUnavailableError,
+    StreamFullError,
+)
 from mnc.lifecycle import Capturing, Copying
 from mnc.model import Snapshot, StreamSeq
 from mnc.nats.writers import MAX_BATCH_BYTES, Batch
@@ -152,6 +158,31 @@ async def test_all_pending_changes_are_published_before_the_next_snapshot_chunk(
             world.source.write("users", document_id=7)
         await trio.sleep(6)
         assert sum(event.operation == "insert" for event in world.stream.events) == 1100
+
+
+@pytest.mark.parametrize("error", [StreamFullError("full"), NatsRefusedError("denied")], ids=repr)
+@pytest.mark.parametrize("stored_batches", [1, 2])
+@virtual_time
+async def test_no_document_is_repeated_if_a_chunk_fails_halfway_while_a_change_waits(
+    error, stored_batches
+):
+    """A chunk of documents needs several batches, and NATS rejects one after storing the first.
+
+    The waiting change must not be published before the lane restarts. It would carry the snapshot's
+    progress from before the chunk, so the next lane would publish the stored documents again.
+    """
+    world = World()
+    world.source.insert("users", 20)
+    world.stream.max_batch_events = 4
+    world.stream.publish_faults = Script(*[None] * stored_batches, error)
+    process = Process(world, "users", snapshot_first=True)
+    process.builder.documents.delays_s["users"] = 1
+    async with process:
+        await trio.sleep(0.5)
+        world.source.write("users", operation="update", document_id=19)
+        await trio.sleep(120)
+    assert _reads(world.stream.events) == {f"cs.users.read.{it}": 1 for it in range(20)}
+    assert world.latest("users") == world.committed("users")
 
 
 @pytest.mark.parametrize("seed", seeds(3, soak=60))
