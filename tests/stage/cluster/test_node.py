@@ -12,6 +12,7 @@ from tests.fakes.virtual_time import virtual_time
 from tests.stage.cluster.virtual_cluster import COLLECTIONS, TIMING, VirtualCluster, working_cluster
 from tests.support.soak import seeds
 
+from mnc.cluster.clock import ANSWER_TURNS
 from mnc.cluster.leader_duties import GIVEN_UP_AFTER_S
 from mnc.cluster.messages import Probe
 from mnc.errors import NatsUnavailableError
@@ -150,7 +151,9 @@ async def test_a_partitioned_instance_loses_its_collections_until_the_network_he
             lambda: cluster.owned_without(cut_off) == COLLECTIONS, timeout_s=5
         )
         assert taken_s < 2.0
-        assert taken_s > 0.4 or is_only_deaf
+        # The timeout counts from the last answer, which may be a few heartbeats before the cut.
+        earliest_s = (TIMING.raft.min_election_ticks - ANSWER_TURNS) * TIMING.tick_s
+        assert taken_s > earliest_s or is_only_deaf
         assigned = cluster.assigned
         await trio.sleep(10)
         assert cluster.assigned == assigned

@@ -301,11 +301,14 @@ class _Player:
     def _tokens(self):
         return self._servers.tokens[self._start.home]
 
+    def _matched(self):
+        """Return the collections that only a glob selects."""
+        selections = settings_of(self._start).selections
+        return {it for it in WATCHED if selections.searched_in(ns(it)) is not None}
+
     def _gone(self):
         """Return the collections that only a glob selects, and that don't exist."""
-        selections = settings_of(self._start).selections
-        matched = {it for it in WATCHED if selections.searched_in(ns(it)) is not None}
-        return matched.difference(self._source.collections())
+        return self._matched().difference(self._source.collections())
 
     def _key_of(self, name):
         return Namespace(database=DATABASE, collection=name).key(home=self._start.home)
@@ -332,6 +335,10 @@ class _Player:
                 found = self._servers.streams[earlier[name]].marker(name)
                 if found is None or found.marker.is_released:
                     self.promises.move_without_marker(name)
+        for name in {*WATCHED} - self._matched() if has_other_globs else ():
+            found = self._servers.streams[self._stream_of(name)].marker(name)
+            if found is not None and found.marker.is_released:  # and is now listed by name
+                self.promises.move_without_marker(name)
         self._moving |= moved
         self._note_gone_while_moving()
         self._has_left_checkpoints = False

@@ -151,8 +151,8 @@ class Promises:
     def move_without_marker(self, name):
         """Note that a collection moves without its checkpoints, and without a usable marker.
 
-        The marker has expired after a release, or was never written. The collection begins like a
-        new one, and may skip the changes of a period that a warning names.
+        The marker was released, or was never written. The collection begins like a new one: with a
+        snapshot, or with a warning that names the period whose changes it may skip.
         """
         self._may_skip.add(name)
 

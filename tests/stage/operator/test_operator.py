@@ -242,6 +242,10 @@ _SEQUENCES = {
         *(Sleep(45), Stop(), Write("users", 0, 3)),
         Start("payments", snapshots=False, selection="all databases"),
     ),
+    "a collection is recreated just after its release, and then listed by name": (
+        *(Write("users", 0), Start(selection="globs"), Sleep(5), Drop("users"), Sleep(22)),
+        *(Kill(), Write("users", 0), Start()),
+    ),
     "a collection is forgotten": (
         *(*_BEGIN, Forget("users"), Write("users", 0, 30), _PLAIN, Sleep(9)),
     ),
