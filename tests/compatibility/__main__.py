@@ -55,6 +55,12 @@ _ADAPTATIONS = (
     ),
     # The READMEs show newer programs than the release's manual, whose programs must still run.
     ("tests/integration/clients/test_workers.py", r' +assert .*source in .*"README.md".*\n', ""),
+    # A test waits for a cleanup of 20 markers, which now begins at a budget for the whole stream.
+    (
+        "tests/support/timers.py",
+        r'"nats.markers.rollup_guard._REST_S": 4',
+        r'\g<0>, "nats.markers.marker_placement._MIN_BUDGET": 19',
+    ),
     # This subscription is optional. Any other denial still fails these tests.
     (
         "tests/integration/nats/test_permissions.py",
