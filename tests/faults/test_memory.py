@@ -51,7 +51,7 @@ def wait_drained(connector, load):
 @pytest.mark.parametrize(
     "load",
     [
-        Load(updates=2_000, large_documents=500, frozen_s=3, timeout_s=120),
+        Load(updates=2_000, large_documents=2_500, frozen_s=3, timeout_s=120),
         pytest.param(
             Load(updates=200_000, large_documents=20_000, frozen_s=30, timeout_s=1200), marks=SOAK
         ),
@@ -63,7 +63,8 @@ def test_memory_stays_bounded_while_the_broker_is_slow(
 ):
     """`mnc` uses under 200 MB while a backlog drains through a throttled link that also stalls.
 
-    The backlog is about 50 MB in the short run, and 2 GB in the soak run.
+    The backlog is about 250 MB in the short run, so that buffering it would exceed the limit, and
+    2 GB in the soak run.
     """
     mongod, nats_server = start_own_mongod(oplog_size_mb=8192), start_own_nats()
     with threaded(nats_server.port) as link:
