@@ -61,6 +61,15 @@ _ADAPTATIONS = (
         r'"nats.markers.rollup_guard._REST_S": 4',
         r'\g<0>, "nats.markers.marker_placement._MIN_BUDGET": 19',
     ),
+    # Counts of nats-server's reads vary with its garbage collector; see the current file.
+    (
+        "tests/support/aged.py",
+        r"( +)(server = start_nats_server\()",
+        (
+            r"\1import os, unittest.mock\n"
+            r"\1with unittest.mock.patch.dict(os.environ, GOGC='off', GOMEMLIMIT='1GiB'): \2"
+        ),
+    ),
     # This subscription is optional. Any other denial still fails these tests.
     (
         "tests/integration/nats/test_permissions.py",

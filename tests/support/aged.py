@@ -15,10 +15,12 @@ busy the machine is:
 Building a stream takes several seconds, so the tests of a module should share one.
 """
 
+import os
 import shutil
 from contextlib import ExitStack, closing, contextmanager
 from enum import Enum, auto
 from pathlib import Path
+from unittest.mock import patch
 
 from tests.support.deployment import DUPLICATE_WINDOW_S, Deployment
 from tests.support.jetstream import ask_jetstream, change_stream, create_stream, last_of_subject
@@ -190,9 +192,12 @@ def aged_stream(
 
         def start_nats(port=0):
             program = version and old_nats_server(version)
-            server = start_nats_server(
-                data_dir, port=port, extra_config=nats_config, program=program
-            )
+            # Go's garbage collector frees the server's cached blocks at random times. The server
+            # would then read them again, which adds up to half to a count of its reads.
+            with patch.dict(os.environ, GOGC="off", GOMEMLIMIT="1GiB"):
+                server = start_nats_server(
+                    data_dir, port=port, extra_config=nats_config, program=program
+                )
             cleanup.callback(server.kill)
             return server
 
