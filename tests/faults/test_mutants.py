@@ -22,8 +22,9 @@ MarkedSender._fence = lambda self, state, batch: {}
 NO_READING_AGAIN = (
     """
 from mnc.lane.publisher import Publisher
+from mnc.position.model import StreamPosition
 async def read_again(self):
-    return self.reached
+    return StreamPosition(position=self.reached.position, stream_seq=self.reached.stream_seq)
 Publisher._read_again = read_again
 """,
     "test_broker.py::test_short_outages_mid_batch_leave_the_stream_exact",
