@@ -142,9 +142,11 @@ def test_a_new_worker_that_starts_with_almost_expired_events_fires_no_alert(scen
     40 s, and the worker starts on a backlog that is already 36 s old.
     """
     scene.deploy(NATS_STREAM_MAX_AGE="40s").start()
-    stop = scene.repeat(lambda: scene.db.users.insert_one({}), every_s=0.2)
+    stop = scene.repeat(lambda: scene.db.users.insert_one({}), every_s=0.5)
     scene.instance.run_for(36)
-    with RunningWorker(scene.deployment, handler_s=0.05) as worker, _without_alerts(scene):
+    # To count as catching up, the worker has to gain a second between two looks, which are a second
+    # apart here. So it needs over twice the rate of the writes, even if its round trips are slow.
+    with RunningWorker(scene.deployment, handler_s=0.12) as worker, _without_alerts(scene):
         scene.db.users.insert_one({"_id": "last"})
         worker.wait_for(["last"])
         stop()
