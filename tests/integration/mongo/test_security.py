@@ -173,7 +173,7 @@ _UNTRUSTED = "certificate can't be verified; set tlsCAFile in MONGO_URI"
 _REFUSED = {
     "password": (
         lambda it: it.uri_of("writer", password=f"{SECRET}-wrong"),
-        "rejects the user or the password in MONGO_URI; correct them",
+        "rejects the user or the password in MONGO_URI; correct the credentials",
     ),
     "unknown certificate": (
         lambda it: it.certificate_login(it.authority.issue("stranger@test")),
