@@ -8,6 +8,7 @@ import gc
 import os
 import random
 import shutil
+import signal
 import subprocess
 from contextlib import ExitStack
 from functools import cache
@@ -121,6 +122,8 @@ def pytest_configure(config):
     if worker is not None:
         _take_own_ports(int(worker["workerid"].removeprefix("gw")), worker["workercount"])
         return
+    # A script's background job ignores Ctrl-C, and the programs under test would inherit that.
+    signal.signal(signal.SIGINT, signal.default_int_handler)
     path = config.getoption("--soak-report")
     if path is not None:
         config.pluginmanager.register(SoakReport(path))
