@@ -19,13 +19,13 @@ from tests.support.soak import seeds
 from tests.support.tenants import Tenants
 from tests.support.waiting import wait_until
 
-from mnc.config import pipeline_stages
 from mnc.config.change_streams import CaptureOptions
 from mnc.model import ALL_DATABASES, ClusterTime, ResumeToken
 from mnc.mongo.connection.client import MongoConnection
 from mnc.mongo.read.change_source import MongoChangeSource
 from mnc.mongo.read.change_stream import StartAt
 from mnc.mongo.read.cursor import ChangeCursor, RawDocument
+from mnc.mongo.read.user_pipeline import adapted_stages
 
 pytestmark = pytest.mark.own_topology
 
@@ -125,7 +125,7 @@ class _Comparison:
                 self.cluster.uri, document_class=RawDocument, datetime_conversion="DATETIME_AUTO"
             ) as client,
             client.watch(
-                [{"$match": in_batch}, *pipeline_stages(wanted.pipeline)],
+                [{"$match": in_batch}, *adapted_stages(wanted.pipeline)],
                 full_document="updateLookup",
                 full_document_before_change=wanted.before_change,
                 show_expanded_events=wanted.expanded_events,
