@@ -374,7 +374,7 @@ class Kind(Enum):
     COLLECTION_MISSING = _Definition(
         "info",
         "the collection doesn't exist",
-        "if it should exist, check MONGO_WATCH_COLLECTIONS and the database in MONGO_URI; "
+        "if it should exist, check MONGO_WATCH_COLLECTIONS and the default database; "
         "if it was renamed, watch the new name and run `mnc snapshot` for it; "
         "otherwise mnc watches it from its first document on",
         "troubleshooting.md#the-instance-is-ready-but-no-events-arrive",

@@ -195,7 +195,7 @@ async def test_a_lane_does_not_start_if_its_marker_belongs_to_another_database()
 
 @virtual_time
 async def test_changing_the_database_in_mongo_uri_skips_no_changes():
-    """A collection keeps its position when another default database changes its name in NATS.
+    """A collection keeps its position when MONGO_URI is switched to another database.
 
     Collections outside the database in MONGO_URI get a prefix, so `users` becomes `test.users`. The
     lane resumes from the marker that was stored under the old name.
