@@ -61,7 +61,7 @@ _ADAPTATIONS = (
         r'"nats.markers.rollup_guard._REST_S": 4',
         r'\g<0>, "nats.markers.marker_placement._MIN_BUDGET": 19',
     ),
-    # Counts of nats-server's reads vary with its garbage collector; see the current file.
+    # nats-server's garbage collector frees cached blocks at random, which inflates counts of reads.
     (
         "tests/support/aged.py",
         r"( +)(server = start_nats_server\()",
