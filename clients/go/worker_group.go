@@ -397,7 +397,12 @@ func (g *group) warnOfUnusedPartitions() {
 }
 
 func (g *group) subjectsChanged() error {
-	return workLost("NATS_SUBJECT has changed, so the worker " + g.options.Name + " misses changes until you run `mnc workers repartition`")
+	command := "remove"
+	if g.options.selection.isSingle {
+		command = "repartition"
+	}
+	return workLost("NATS_SUBJECT has changed, so the worker " + g.options.Name +
+		" misses changes until you run `mnc workers " + command + "` and start it again")
 }
 
 func headersFrom(seq uint64) jetstream.ConsumerConfig {

@@ -3,6 +3,7 @@
 import json
 import time
 from datetime import UTC, datetime
+from functools import partial
 from uuid import UUID
 
 import pytest
@@ -55,6 +56,32 @@ def test_a_worker_handles_several_collections_including_new_ones_that_match_its_
     assert not any("missed" in it.log for it in [*named.stop(), *globbed.stop()])
     for name in ("test", "acme"):
         client.drop_database(f"{tenant}_{name}")
+
+
+def test_a_worker_with_a_list_of_collections_names_the_remedy_after_their_subjects_change(
+    start_own_nats, deploy, serve
+):
+    """NATS_SUBJECT moves `{collection}`, so the worker's subject filters match no new event.
+
+    `mnc workers repartition` rejects a worker with several collections. The error therefore names
+    `mnc workers remove`. That command counts the unhandled changes with the old subjects, because
+    the worker then only reads the new ones.
+    """
+    users = {"worker": worker_permissions(has_several_collections=True)}
+    stream = LinkedStream(start_own_nats, deploy, users)
+    start_worker = partial(serve, stream.nats, collection=["users", "orders"])
+    stream.insert([1])
+    start_worker().expect([1]).stop()
+    stream.insert([2])
+    assert stream.connector.terminate() == 0
+    subject = "{stream}.{operation}.{collection}.{id}"
+    stream.connector = stream.deployment.start_ready(NATS_SUBJECT=subject)
+    stream.insert([3])
+    for each in start_worker().expect_exit(1, "NATS_SUBJECT has changed.*`mnc workers remove`"):
+        removed = stream.deployment.run("workers", "remove", each.name, "--yes")
+        assert removed.returncode == 0, removed.stderr
+        assert "with 1 unhandled change" in removed.stderr
+    start_worker().expect([3])
 
 
 def test_a_glob_matches_collection_names_that_contain_a_dot(unlinked, serve):

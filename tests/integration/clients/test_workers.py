@@ -296,7 +296,7 @@ def test_changing_the_partition_count_never_makes_a_worker_silently_miss_changes
     subject = "{stream}.{collection}.{partition:2}.{id}"
     stream.connector = stream.deployment.start_ready(NATS_SUBJECT=subject)
     stream.insert(range(10, 20))
-    serve(stream.nats).expect_exit(1, "NATS_SUBJECT has changed")
+    serve(stream.nats).expect_exit(1, "NATS_SUBJECT has changed.*`mnc workers repartition`")
     mixed = serve(stream.nats, suffix="_all").expect(range(20))
     mixed.wait(lambda it: "one change at a time" in it.log, "the warning")
     for each in serve(stream.nats, suffix="_new", startSequence=start_seq).expect(range(10, 20)):

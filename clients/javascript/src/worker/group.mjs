@@ -364,7 +364,11 @@ export class Group {
   }
 
   subjectsChanged() {
-    return workLost(`NATS_SUBJECT has changed, so the worker ${this.name} misses changes until you run \`mnc workers repartition\``);
+    const command = this.#options.selection.isSingle ? "repartition" : "remove";
+    return workLost(
+      `NATS_SUBJECT has changed, so the worker ${this.name} misses changes until you ` +
+        `run \`mnc workers ${command}\` and start it again`,
+    );
   }
 }
 
