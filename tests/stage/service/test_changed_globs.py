@@ -80,10 +80,11 @@ async def test_an_oplog_gap_during_a_switch_of_streams_is_counted_in_the_metrics
 
 @virtual_time
 async def test_an_oplog_gap_is_counted_in_the_metrics_before_the_collection_has_an_owner():
-    """Skipped changes are counted even if they are noticed before the collection's lane exists.
+    """The metric for oplog gaps also counts a gap that is found before a lane has started.
 
-    A cluster stores each collection's start position before it assigns an owner. Here mnc has moved
-    to another NATS stream, and finds at that step that the old position has left the oplog.
+    mnc restarts with another NATS stream, after the collection's position has left the oplog. It
+    finds the gap while storing the collection's start position, which a cluster does before it
+    assigns the collection to an instance.
     """
     servers = _Servers()
     async with servers.connector("orders"):

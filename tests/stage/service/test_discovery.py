@@ -229,8 +229,9 @@ async def test_discovery_saves_its_position_at_shutdown():
 async def test_discovery_resumes_from_the_markers_after_the_checkpoints_were_dropped(has_neighbour):
     """If discovery has lost its checkpoint, it resumes from the position in a collection's marker.
 
-    A collection that was created since then loses no event. Discovery ignores a later checkpoint
-    that a connector with another stream has stored in the same checkpoint collection.
+    Discovery therefore finds `orders_1`, which was created after that position, and starts it
+    before its first event. With `has_neighbour`, another connector has stored a later discovery
+    position in the same checkpoint collection, and that position must not be used.
     """
     world = _World()
     world.oplog.tick(seconds=600)
@@ -306,7 +307,11 @@ async def _lose(world):
 @pytest.mark.parametrize("snapshot_first", [False, True])
 @virtual_time
 async def test_discovery_skips_an_oplog_gap_if_the_settings_allow_it(lost_history, snapshot_first):
-    """A collection created during the gap is reported, and starts from now or with a snapshot."""
+    """With MONGO_ON_HISTORY_LOST=now or snapshot, discovery continues past lost oplog history.
+
+    Discovery reports the gap once, and also reports `orders_2`, which was created during the gap.
+    That collection starts at the current time, with a snapshot if the settings ask for one.
+    """
     world = _World(lost_history=lost_history, snapshot_first=snapshot_first)
     lost, now = await _lose(world)
     kept = world.positions["orders_1"]
@@ -364,7 +369,11 @@ async def test_discovery_writes_no_checkpoint_from_a_marker_with_a_future_timest
 @pytest.mark.parametrize("error", [_AWAY, KeyError()])
 @virtual_time
 async def test_discovery_is_not_ready_until_its_change_stream_has_responded(error):
-    """Collections may still be missing, so readiness reports the ongoing search or its error."""
+    """Until discovery's change stream responds, collections that match a glob may be unwatched.
+
+    The readiness check first reports that discovery is in progress, then the error from opening the
+    change stream. The check passes once a retry succeeds.
+    """
     world = _World()
     assert why_unready(world.discovery) == "collection discovery is in progress"
     world.oplog.open_faults = Script(error)

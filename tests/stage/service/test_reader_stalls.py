@@ -149,7 +149,11 @@ async def test_a_stall_is_reported_sooner_if_the_replica_set_has_lost_its_majori
 async def test_an_idle_change_stream_counts_as_stalled_while_the_primary_is_unreachable(
     monkeypatch,
 ):
-    """A secondary that is cut off from the primary looks idle, but may be missing writes."""
+    """An instance becomes unready if its change stream is silent and MongoDB has no primary.
+
+    The change stream may be reading from a secondary that is cut off from the primary, so silence
+    doesn't prove that nothing was written.
+    """
     world = World()
     async with _watched(world, "users") as (process, mongo):
         monkeypatch.setattr(world.source, "tick", lambda **_: None)

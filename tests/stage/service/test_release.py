@@ -289,8 +289,8 @@ async def test_a_dropped_collection_keeps_its_lane_without_the_privilege_to_dele
 async def test_a_collection_that_is_recreated_right_after_its_drop_keeps_its_lane():
     """`mnc` doesn't remove the lane of a dropped collection that already exists again.
 
-    Discovery ignores inserts into collections that it knows, so it has passed the insert that
-    recreated this one. If the lane were removed, discovery wouldn't find the collection again.
+    Discovery, which finds new collections by their events, has already read past the insert that
+    recreated this collection. If the lane were removed, that insert wouldn't bring it back.
     """
     servers = _Servers()
     async with servers.instance() as instance:
@@ -408,10 +408,9 @@ async def test_a_collection_that_is_recreated_and_dropped_again_during_its_clean
 async def test_cleaning_up_one_collection_keeps_another_checkpoint_that_discovery_has_not_seen():
     """The cleanup of the dropped `tenant_1` doesn't discard the unpublished events of `tenant_2`.
 
-    A cleanup stores a list of the collections that remain, and older checkpoints of all others
-    become obsolete. Discovery doesn't know `tenant_2`: it was dropped before the start, and its
-    checkpoint appears only later, as when a lane rewrites a deleted checkpoint. It must be on the
-    list anyway, or its events would be lost.
+    A cleanup stores a list of the collections to keep, and invalidates the checkpoints of all
+    others. `tenant_2` could be left off that list: it was dropped before mnc started, and its
+    checkpoint is written only after the start. Its events must still be published.
     """
     servers = _Servers()
     begun = Position(token=await servers.source.current_token())
@@ -430,9 +429,10 @@ async def test_cleaning_up_one_collection_keeps_another_checkpoint_that_discover
 async def test_a_second_dropped_collection_is_not_cleaned_up_until_discovery_has_advanced():
     """While discovery's change stream is stalled, mnc removes only one of two dropped collections.
 
-    Each cleanup is recorded in MongoDB, and discovery's position is the record's only version
-    number. A second cleanup at the same position would look like the first. A former leader could
-    then act on its outdated record, and miss the events of a recreated collection.
+    Each cleanup updates a record in MongoDB, and discovery's position serves as the record's
+    version. Two cleanups at one position would have the same version, so a former leader couldn't
+    detect that its copy of the record is outdated. Here the two collections become ready for
+    cleanup one after the other, as their key-value buckets are emptied.
     """
     servers, filled = _Servers(), {"tenant_1", "tenant_2"}
 
@@ -621,12 +621,12 @@ async def test_a_cleaned_up_collection_counts_as_published_up_to_the_position_of
 
 @virtual_time
 async def test_a_dropped_collection_cannot_be_paused_after_an_older_mnc_has_run():
-    """`mnc pause` is rejected if it can't safely recreate a dropped collection's checkpoint.
+    """`mnc pause` is rejected if recreating a dropped collection's checkpoint could skip events.
 
-    The pause is stored in a new checkpoint, which starts at discovery's position. That is safe only
-    if discovery's record of removed collections is current, and so shows that nothing before that
-    position is unpublished. Versions up to commit `522cdc0` advance the position without updating
-    the record, so after a downgrade the new checkpoint could skip events.
+    A pause is stored in the checkpoint, which mnc deleted after the drop. A new checkpoint would
+    start at discovery's position, so all earlier events must be known to be published. The test
+    advances that position without updating the record that proves this, as versions of mnc up to
+    commit `522cdc0` do after a downgrade.
     """
     servers = _Servers()
     async with servers.instance():
@@ -741,10 +741,11 @@ async def test_a_collection_found_by_an_older_mnc_during_a_rollback_is_published
 
 @virtual_time
 async def test_a_stale_owner_publishes_no_duplicates_after_a_dropped_collection_was_cleaned_up():
-    """A frozen owner wakes up after another instance has published its collection up to a drop.
+    """A former owner that wakes up after its collection was dropped and cleaned up repeats nothing.
 
-    Its delayed first write expects the collection to have no marker. mnc removed the marker after
-    the drop, so that fence passes, but the events must still not be published again.
+    The owner freezes just before its first write to the stream, whose fence expects no marker.
+    Another instance publishes all events, and the marker is removed after the drop. The fence
+    therefore no longer rejects the delayed write, but each event must still be stored only once.
     """
     servers, wakes_up = _Servers(), trio.Event()
 

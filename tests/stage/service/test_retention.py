@@ -17,9 +17,10 @@ async def _publish(world, count):
 
 @virtual_time
 async def test_an_evicted_marker_causes_no_duplicates_even_while_checkpoint_writes_fail():
-    """Retention removes the marker while the checkpoint is outdated and can't be written.
+    """Each event is stored once, even if neither the marker nor the checkpoint has the position.
 
-    The process remembers the last acknowledged position, and saves it before it continues.
+    Checkpoint writes fail for a while, and retention removes the marker during that time. The
+    process must continue from the last acknowledged position, which it has in memory.
     """
     world = World(duplicate_window_s=0)
     async with Process(world, "users"):

@@ -371,7 +371,10 @@ async def test_a_lane_whose_position_has_left_the_oplog_skips_ahead_if_that_is_a
 
 @virtual_time
 async def test_the_policy_for_lost_oplog_history_applies_per_collection():
-    """One collection takes a snapshot, while an outbox stops to avoid resending its messages."""
+    """Two collections lose their positions in the oplog, and each follows its own settings.
+
+    `users` recovers with a snapshot. `outbox` is configured to stop, and publishes nothing more.
+    """
     world = World()
     async with Process(world, "users", "outbox") as process:
         await trio.sleep(1)

@@ -66,10 +66,10 @@ async def test_a_stopped_collection_causes_one_notice_in_the_whole_cluster():
 @pytest.mark.slow
 @virtual_time
 async def test_the_marker_that_records_the_cleanup_of_dropped_collections_is_rewritten_regularly():
-    """A special marker records up to which position mnc has removed dropped collections' state.
+    """`mnc` rewrites its marker for dropped collections before the stream's `max_age` removes it.
 
-    That marker keeps them from being republished if the checkpoints are lost, so it must be
-    rewritten before the stream's `max_age` removes it.
+    If the checkpoints are lost, this marker keeps dropped collections from being published again.
+    With a `max_age` of 60 s, the marker is less than 25 s old when checked 70 s after a drop.
     """
     async with running_cluster(Setup(max_age_s=60)) as world:
         await play_on(world, [Write("tenant_0"), Sleep(2), Drop("tenant_0"), Sleep(70)])

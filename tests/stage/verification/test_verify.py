@@ -277,9 +277,9 @@ def _later(token, seconds):
 async def test_verify_times_out_on_a_stalled_snapshot_or_rewind(state, name, backfill):
     """`mnc verify` gives up if a snapshot or rewind that it waits for makes no progress for 60 s.
 
-    Before it reports a document as missing, `mnc verify` waits for a running snapshot or rewind,
-    which may still publish that document. Here only the marker's resume token advances. If that
-    counted as progress, the command would never end.
+    `mnc verify` waits because the snapshot or rewind may still publish a missing document. Here the
+    collection's live change stream keeps advancing, which must not count as progress of the
+    snapshot or rewind.
     """
 
     def positions(first):

@@ -195,7 +195,10 @@ def test_drops_that_are_not_published_are_counted():
     ],
 )
 def test_a_null_pre_or_post_image_is_reported_as_missing(fields, expected):
-    """MongoDB sends null for an unavailable document, and omits a field that wasn't requested."""
+    """A null `fullDocument` or `fullDocumentBeforeChange` is reported, but an absent field isn't.
+
+    MongoDB sends null if the document is unavailable, and omits the field if it wasn't requested.
+    """
     assert list(find_defects({"operationType": "update", **fields})) == expected
 
 

@@ -126,7 +126,11 @@ def test_a_small_message_size_limit_is_a_warning_unless_the_object_store_is_used
 
 
 def test_an_account_limit_that_blocks_the_event_stream_is_reported_as_a_problem():
-    """A limit that only blocks the object store for large payloads is just a warning."""
+    """`mnc check` reports a problem if the NATS account's limits leave no room for the stream.
+
+    If the event stream fits and only the optional object store for large payloads doesn't, the
+    finding is a warning. The test covers the limits on storage and on the number of streams.
+    """
 
     def levels(needed, optional, *, existing=(), **limits):
         account = {"storage": 0, "streams": 1, "limits": {"max_storage": -1, **limits}}

@@ -158,13 +158,11 @@ def test_an_unusable_position_is_only_a_warning_after_mnc_forget(age_s):
 
 
 def test_a_lost_position_from_another_mongodb_needs_an_explicit_recovery_setting():
-    """`mnc check` predicts whether mnc may replace a marker that another connector wrote.
+    """`mnc check` reports whether mnc can recover from a marker that may be from another MongoDB.
 
-    The marker's position is older than the oplog, and the marker names another checkpoint
-    collection, so it may come from another MongoDB cluster. With MONGO_ON_HISTORY_LOST=snapshot,
-    mnc replaces the marker, so `mnc check` only warns. MONGO_SNAPSHOT=when_needed recovers only
-    from the connector's own markers, so the collection would stop, and `mnc check` reports a
-    problem.
+    The marker names another checkpoint collection, and its position is older than the oplog.
+    MONGO_ON_HISTORY_LOST=snapshot recovers from such a marker, so the finding is a warning.
+    MONGO_SNAPSHOT=when_needed doesn't, so the finding is a problem.
     """
     markers = {"users": _marker(_at(_MONTH_S), "shop", checkpoints_id="other")}
     assert _judge(markers=markers, MONGO_SNAPSHOT="when_needed")[0].level == "problem"

@@ -23,7 +23,10 @@ _FINDINGS = {
     ],
 )
 def test_the_terminal_report_shows_remedies_and_a_summary(levels, conclusion):
-    """Text that looks like Rich markup, such as `[red]`, is printed literally."""
+    """`mnc check` prints a finding's remedy below it, and ends by counting problems and warnings.
+
+    Text in a finding that looks like Rich markup, such as `[red]`, is printed literally.
+    """
     written = StringIO()
     Console(file=written, width=100).print(terminal_report([_FINDINGS[it] for it in levels]))
     area, found, remedy, *_, last = [line.rstrip() for line in written.getvalue().splitlines()]

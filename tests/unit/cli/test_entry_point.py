@@ -130,7 +130,10 @@ def test_an_interrupt_exits_with_code_130(serve, capsys, error):
     [RuntimeError("secret"), ExceptionGroup("", [RuntimeError("secret"), ConfigError("A", "x")])],
 )
 def test_an_unexpected_exception_prints_its_traceback_but_not_its_message(serve, capsys, error):
-    """The message may contain document data. The exception may be grouped with expected errors."""
+    """The exception's type and stack are printed, but not its message, which may quote a document.
+
+    This also applies if the exception is in an exception group together with an expected error.
+    """
     serve(_raises(error))
     assert run(["serve"]) == 1
     shown = capsys.readouterr().err

@@ -39,11 +39,11 @@ def test_failing_changes_are_not_handed_to_a_standby_if_another_change_succeeds(
 
 
 def test_a_worker_replica_with_no_successes_lets_a_peer_try_before_giving_up():
-    """If a replica's handler has never succeeded, the replica itself may be broken.
+    """A worker process whose handler has never succeeded doesn't give up on a change by itself.
 
-    Replicas are the processes of a Python client worker, which consume the stream and call the
-    user's handler. The replica gives up on a failing change only after another replica has tried
-    it, or after 70 s without any sign of another replica.
+    The fault may lie with that process (a replica) and not with the change. The replica may give up
+    only after another replica has tried the change, or after 70 s without any sign of another
+    replica. A redelivery that is only due to a handover between replicas doesn't count as a try.
     """
     health = Health()
     health.peer_seen_at_s = 0

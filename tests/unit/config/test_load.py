@@ -318,7 +318,11 @@ def test_the_error_about_a_missing_setting_names_a_similar_variable():
     ],
 )
 def test_a_variable_name_from_another_tool_is_matched_to_the_intended_setting(variable, meant):
-    """Whole words outweigh letters, so NATS_URL suggests NATS_SERVER_URL and not NATS_USER."""
+    """For an unknown environment variable, mnc suggests the setting that the user probably meant.
+
+    Shared words matter more than similar spelling, so the suggestion for NATS_URL is
+    NATS_SERVER_URL and not NATS_USER.
+    """
     assert unknown_variables({variable: "x"}) == {variable: meant}
 
 

@@ -103,7 +103,10 @@ def test_a_whole_number_id_decodes_to_an_int():
 
 
 def test_an_id_longer_than_the_subject_token_limit_becomes_a_sha256_digest():
-    """An id of exactly SUBJECT_TOKEN_LIMIT characters is still encoded reversibly."""
+    """An id one character over SUBJECT_TOKEN_LIMIT is encoded as `h:<sha256>`.
+
+    An id of exactly that limit isn't hashed, and decodes to the original id.
+    """
     longest = "x" * SUBJECT_TOKEN_LIMIT
     assert decode_document_id(encode_document_id(longest)) == longest
     token = encode_document_id(longest + "x")

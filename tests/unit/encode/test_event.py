@@ -344,7 +344,10 @@ def test_a_rename_is_published_as_a_whole_event_in_the_document_payload_format()
 
 
 def test_the_canonical_payload_format_preserves_number_types():
-    """JavaScript would round large integers that are written as numbers."""
+    """Canonical Extended JSON writes each number as a typed string, such as `{"$numberInt": "1"}`.
+
+    JavaScript would round a large integer that is written as a plain JSON number.
+    """
     document = {
         "_id": 1,
         "long": Int64(2**60),
@@ -397,7 +400,10 @@ def test_an_update_in_debezium_format_has_the_debezium_envelope():
     ("operation", "code"), [("insert", "c"), ("replace", "u"), ("delete", "d"), ("read", "r")]
 )
 def test_operations_map_to_debezium_op_codes(operation, code):
-    """A snapshot read, which has no cluster time, also sets `source.snapshot` to "true"."""
+    """An insert has the `op` code `c`, a replace `u`, a delete `d`, and a snapshot's document `r`.
+
+    `source.snapshot` is "true" only for the snapshot's document.
+    """
     change = change_event(operation, **({"clusterTime": None} if operation == "read" else {}))
     envelope = json.loads(in_form(change, form="debezium")[0].payload)
     assert envelope["op"] == code

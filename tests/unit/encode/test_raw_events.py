@@ -260,7 +260,10 @@ def test_c_and_python_encoders_agree_on_decimals_of_every_length_and_magnitude()
 
 
 def test_c_and_python_encoders_agree_on_dates_across_the_whole_bson_range():
-    """Plain JSON uses a different format for years before 1 and after 9999."""
+    """Both encoders write the same text for random dates, and for dates where the format changes.
+
+    The latter are the dates around the start of the years 0, 1, 1970 and 10000.
+    """
     rng = Random(0)
     limits = [-(2**63) + 1, -62_167_219_200_000, -62_135_596_800_000, 0, 253_402_300_800_000]
     near_limits = [limit + offset for limit in limits for offset in (-1, 0, 1)]
@@ -521,7 +524,10 @@ def _update(**parts):
     ],
 )
 def test_c_and_python_encoders_agree_on_events_reshaped_by_a_pipeline(fields):
-    """MongoDB never writes these forms, but `$set` can give any field of an event any value."""
+    """Both encoders give the same result for malformed events, such as a numeric `removedFields`.
+
+    MongoDB never emits such events, but a `$set` in a user's pipeline can give any field any value.
+    """
     for encoder in _ENCODERS:
         _assert_same(_reply(_event({"a": 1}) | fields), encoder)
 
@@ -536,9 +542,9 @@ def test_a_string_in_an_updates_truncated_arrays_list_is_accepted_as_a_field_pat
 
 
 def test_c_and_python_encoders_agree_on_the_subject_if_all_document_fields_are_excluded():
-    """The subject template uses a document field, but excluding fields leaves `fullDocument` empty.
+    """Both encoders build the same subject if field exclusions leave `fullDocument` empty.
 
-    Both encoders must then take the field's value from the pre-image.
+    The subject template contains `{field:f}`, and only the event's pre-image has a field `f`.
     """
     event = _event({"e": 1}, fullDocumentBeforeChange={"f": "CH"})
     subject = SubjectTemplate("{stream}.{collection}.{field:f}")

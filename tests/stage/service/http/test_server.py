@@ -31,7 +31,10 @@ async def connect():
 
 
 async def test_a_port_in_use_causes_a_one_line_error_with_a_remedy():
-    """Binding to 0.0.0.0 fails the same way if the port is taken only on 127.0.0.1."""
+    """The error names HTTP_PORT, and advises stopping the other process or using a free port.
+
+    The port is taken on 127.0.0.1, and binding to either 127.0.0.1 or 0.0.0.0 gives that error.
+    """
     with server.bind("127.0.0.1", 0) as taken:
         port = taken.getsockname()[1]
         for host in ("127.0.0.1", "0.0.0.0"):
@@ -151,7 +154,10 @@ async def test_a_malformed_request_closes_only_its_own_connection(connect, reque
 
 
 async def test_a_websocket_upgrade_with_a_body_gets_a_400(nursery, connect):
-    """Without a response, a reverse proxy would report a server error."""
+    """The server responds with 400 instead of just closing the connection.
+
+    A reverse proxy would report a connection that closes without a response as a server error.
+    """
     with trio.fail_after(30):
         stream = await connect(await start_server(nursery))
         await stream.send_all(_WEBSOCKET + b"Content-Length: 5\r\n\r\nhello")
