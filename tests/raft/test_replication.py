@@ -66,7 +66,11 @@ def test_append_entries_messages_respect_the_byte_limit(max_bytes, at_most):
 
 
 def test_an_acknowledgement_from_an_earlier_term_commits_nothing():
-    """The same acknowledgement commits the entry when it carries the leader's current term."""
+    """The leader doesn't count a follower's reply from an earlier term towards a majority.
+
+    As a control, the test then delivers the same reply with the current term, which does commit the
+    entry.
+    """
     group = led_by_a("abc")
     for leader, target in ("ab", "ba"):
         group[leader].transfer_leadership(NodeId(target))

@@ -21,7 +21,12 @@ def _deploy_behind(leaf, deploy, **settings):
 
 
 def test_large_events_never_disconnect_the_leaf_node_from_its_hub(deploy, start_own_nats):
-    """The test covers a restart, a key-value bucket, the web UI and the CLI commands."""
+    """Nothing that mnc sends for an 850 kB document exceeds the hub's message size limit.
+
+    mnc connects through a NATS leaf node, which the hub would disconnect for such a message. The
+    document fits the limit, but not once it is encoded in base64. The test covers publishing before
+    and after a restart, a key-value bucket, the web UI and the CLI commands.
+    """
     leaf = LeafNode(start_own_nats)
     deployment = _deploy_behind(
         leaf,

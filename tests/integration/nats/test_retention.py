@@ -117,10 +117,11 @@ def test_the_max_age_for_new_streams_never_changes_an_existing_stream(
 
 
 def test_the_stream_and_the_payload_bucket_share_the_available_storage(deploy, start_own_nats):
-    """NATS reserves a stream's whole size limit, which here is all of the server's storage.
+    """The stream's size limit shrinks to make room for oversized events, and grows back later.
 
-    That leaves no room for the payload bucket, the object store for oversized events, so mnc lowers
-    the stream's limit. mnc raises it again once the bucket is purged and the stream fills up.
+    NATS_STREAM_MAX_BYTES equals the server's whole storage, and NATS reserves all of it for the
+    stream. Oversized events go to an object store, the payload bucket, so mnc lowers the stream's
+    limit. After the bucket is purged and the stream fills up, mnc raises the limit again.
     """
     server = start_own_nats(extra_config="jetstream: {max_file_store: 16MB}")
     deployment = deploy(nats_server=server, collections=["users"], make_stream=False)

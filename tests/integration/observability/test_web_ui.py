@@ -7,7 +7,10 @@ _KEY = "a token for tests"
 
 
 def test_the_web_ui_api_lists_events_and_can_pause_and_resume_a_collection(deploy):
-    """Events are listed without their document ids, and the actions follow an admin sign-in."""
+    """`/page.json` lists an insert without its document id, and an admin can use `/actions`.
+
+    After signing in with HTTP_ADMIN_TOKEN, the test pauses and resumes a collection.
+    """
     deployment = deploy()
     connector = deployment.start_ready(HTTP_ADMIN_TOKEN=_KEY)
     port = connector.wait_for_log("service.started")[0]["http_port"]

@@ -105,7 +105,11 @@ def test_a_sealed_stream_stalls_only_its_own_collections(split):
 
 
 def test_the_deletion_of_a_per_collection_stream_is_reported(split):
-    """The stream's consumers may have missed events, which nobody would repair without an alert."""
+    """If a collection's own stream is deleted while mnc is down, mnc reports `stream_lost`.
+
+    The problem names only that collection. Its consumers may have missed events, so an operator
+    needs to know.
+    """
     deployment = split.deployment
     connector = deployment.start_ready()
     deployment.db["pay_in"].insert_one({"_id": 1})

@@ -27,6 +27,9 @@ def test_the_version_option_prints_the_version_of_the_code_that_is_running(tmp_p
 
 
 def test_option_abbreviations_from_earlier_versions_still_work():
-    """Scripts may pass `--ver` or `--st` to `mnc-postgres`, which newer options also match."""
+    """`mnc-postgres` still reads `--ver` as `--verify`, and `--st` as `--stream`.
+
+    The newer options `--version` and `--stored-columns` would otherwise make both ambiguous.
+    """
     options = parse(["users", "--ver", "--st", "other"], {})
     assert (options.verify, options.stream) == (True, "other")

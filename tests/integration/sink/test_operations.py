@@ -151,12 +151,11 @@ def test_an_older_sink_release_and_the_current_version_finish_each_others_snapsh
 
 
 def test_a_sink_works_within_the_limits_of_a_hosted_database(make_world, tmp_path):
-    """The Postgres sink fills and empties a table under the limits of a hosted database.
+    """The Postgres sink fills and empties a table under three limits of a hosted database.
 
-    The role has one connection and a statement timeout of 80 ms. When the collection is dropped, a
-    slow trigger makes the delete exceed that timeout, as it would on a large table. All tables are
-    published for logical replication, so Postgres rejects updates of any without a replica
-    identity.
+    Its role may open only one connection. Statements time out after 80 ms, yet the sink must finish
+    a slower delete when the collection is dropped. Every table is published for logical
+    replication, so each table that the sink updates needs a replica identity.
     """
     world = make_world()
     world.users.insert_many({"_id": number} for number in range(3))
@@ -266,11 +265,11 @@ def test_a_sink_with_a_glob_follows_collections_as_they_are_created_and_dropped(
 
 @pytest.mark.short_timers("releases")
 def test_a_table_name_conflict_affects_only_that_collection_and_ends_when_it_is_dropped(make_world):
-    """The Postgres sink can't replicate `movies`, because an unrelated table already has that name.
+    """The Postgres sink stops only `movies` if an unrelated table already has that name.
 
-    The sink must still look after `users`: it warns about that table's cascading foreign key, and
-    `--view` generates its view. The sink becomes ready once the collection `movies` is dropped in
-    MongoDB.
+    For `users`, the sink still checks the table (it warns about a cascading foreign key), and
+    `--view` still generates a view. Dropping the MongoDB collection `movies` ends the conflict, and
+    the sink becomes ready.
     """
     world = make_world(MONGO_WATCH_COLLECTIONS="*")
     world.query(
@@ -391,7 +390,10 @@ def test_a_sink_uses_the_saved_position_to_detect_that_a_table_belongs_to_anothe
 def test_a_sink_reads_through_a_websocket_and_reconnects(
     make_world, start_own_nats, tmp_path, scheme
 ):
-    """NATS_SERVER_URL is written as a comma-separated list, in the format that mnc accepts."""
+    """The Postgres sink replicates over `ws://` and `wss://`, even across a crash of NATS.
+
+    The sink must also accept an upper-case scheme and a trailing comma in NATS_SERVER_URL.
+    """
     port, tls, env = free_port(), "no_tls: true", {}
     if scheme == "wss":
         authority = Authority(tmp_path / "authority")

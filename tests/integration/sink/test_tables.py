@@ -422,10 +422,11 @@ def test_the_first_event_of_a_recreated_collection_empties_the_table(
 def test_a_table_that_has_received_no_events_is_complete_only_if_none_were_ever_published(
     last_event_seq, is_complete
 ):
-    """The Postgres sink finds no events in the stream for a collection that was created empty.
+    """Finding no events in the stream doesn't always prove that a collection is still empty.
 
-    If mnc never published any, the collection is still empty, so the sink empties the table and
-    marks it as complete. If there were events that have expired, the sink does neither.
+    The collection was empty when mnc began to capture it. If mnc has never published an event for
+    it, the Postgres sink plans to empty the table and mark it as complete (it lacks no documents).
+    If events were published but are no longer in the stream, the sink plans neither.
     """
     publication = Publication("cs.users.>", last_event_seq, began_empty=True)
     plan = plan_batch([], Progress("9@1@1"), "users", publication)
@@ -527,11 +528,12 @@ def test_a_misconfigured_table_raises_an_error_that_explains_the_fix(writer, mis
 
 
 def test_an_old_progress_table_gets_new_columns_unless_it_may_be_logically_replicated(writer):
-    """The Postgres sink saves its position in a progress table, and adds columns to it on upgrade.
+    """An upgraded sink adds columns to `users_progress` only if that can't break a subscriber.
 
-    If the table is published for logical replication, a new column would break the subscribers, so
-    the sink only warns. The exception is a published table without a replica identity: Postgres
-    rejects all its updates, so there is no working replication to break, and the sink upgrades it.
+    The Postgres sink saves its position in that table, which here is published for logical
+    replication. Without a replica identity, Postgres rejects the table's updates, so replication
+    can't be working and the sink adds the columns. With a replica identity, the sink keeps the old
+    columns and logs a warning.
     """
     old = (
         "drop table users_progress; create table users_progress"
@@ -840,12 +842,12 @@ def test_a_snapshot_is_applied_again_if_its_list_of_unchanged_rows_is_lost(write
 
 
 def test_the_saved_position_advances_again_when_a_snapshot_has_stalled_for_ten_minutes(writer):
-    """A snapshot that never ends doesn't freeze the Postgres sink's saved position forever.
+    """A snapshot that never ends, such as a cancelled one, doesn't freeze the sink's position.
 
-    During a snapshot, the sink skips unchanged rows, which an older sink version would delete as
-    stale after a downgrade. So the saved position stays at the snapshot's start, from where that
-    version would rewrite every row. A cancelled snapshot sends no end event, so the position moves
-    on after ten minutes. If the snapshot does end later, the table still gets the right rows.
+    During a snapshot, the Postgres sink keeps its saved position at the snapshot's start. After a
+    downgrade, the older sink then rereads the whole snapshot, instead of deleting the unchanged
+    rows that this version skipped. After ten minutes without progress, the position advances
+    anyway. If the snapshot ends after that, unchanged rows still stay and stale rows are deleted.
     """
     writer.write(("a", {}), ("b", {}))
     writer.write("snapshot_begin", ("a", {}))

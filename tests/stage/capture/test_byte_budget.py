@@ -173,11 +173,12 @@ class _Machine:
 
 @given(_STEPS)
 def test_the_budget_keeps_its_invariants_under_random_operations(steps):
-    """The memory limit for buffered events holds while lanes reserve and free bytes at random.
+    """The shared memory limit for events holds while lanes reserve, free, cancel and stop.
 
-    Lanes also cancel reservations and stop. A lane may exceed the limit only if no other lane uses
-    memory. No reservation waits needlessly, none that waits for free space is overtaken, and no
-    bytes leak.
+    After each random step, the test checks that no bytes have leaked, and that the limit is
+    exceeded only if a single lane holds all the memory. A request may wait only if its lane would
+    exceed its quota, if memory is short, or behind an earlier request. Later requests never
+    overtake one that waits because memory is short.
     """
 
     async def run():

@@ -262,11 +262,11 @@ async def test_events_held_back_for_batching_leave_a_quarter_of_the_byte_budget_
 
 @virtual_time
 async def test_events_are_not_held_back_once_their_lane_has_been_notified_of_them():
-    """Once a lane has been woken up for an event, that event stays available to the lane.
+    """A lane that was told that an event is ready can still take it after a backlog begins.
 
-    A backlog that begins just then would normally make mnc hold events back to form larger batches.
-    The woken lane would then block while fetching its event. A lane publishes changes and snapshot
-    chunks in turn, so that would also stall a running snapshot.
+    In a backlog, mnc holds events back to form larger batches. Here that applies to lane 1, but not
+    to lane 0, which was already notified. Otherwise lane 0 would block while taking its event, and
+    so would any snapshot that the lane is running.
     """
     lanes = _Lanes(20)
     async with run_and_cancelling(lanes.reader.run):

@@ -121,10 +121,11 @@ async def test_a_collection_detached_from_its_reader_stays_at_its_last_delivered
 
 @virtual_time
 async def test_an_added_collection_does_not_advance_with_the_old_change_stream():
-    """A collection that joins a shared change stream keeps its position until the reopening.
+    """A collection that joins a shared change stream doesn't inherit that stream's position.
 
-    The change stream that is still open filters the new collection out, so following it would skip
-    events. Reopening further back doesn't move the other collections' positions backwards.
+    The open change stream filters out the newcomer, `movies`, so mnc reopens it further back. Until
+    the new change stream delivers, the position of `movies` must stay before its unread event. The
+    position of `quiet`, which was there before, must not move backwards.
     """
     reading = Reading(budget_bytes=1)
     others = reading.budget.open_account()
@@ -211,12 +212,11 @@ async def test_a_lane_that_restarts_while_the_change_stream_opens_gets_its_event
 
 @virtual_time
 async def test_a_collection_still_reports_progress_while_a_mongodb_reply_is_partly_delivered():
-    """A lane still counts as working while it waits for memory halfway through a MongoDB reply.
+    """`has_advanced` stays true while the second event of a MongoDB reply waits for memory.
 
-    The flag `has_advanced` says that the change stream has reached the lane's start position.
-    Without the flag, mnc neither reports the lane as recovered nor tells sinks how current it is.
-    Here only the first of two events fits into memory: the position stops there, and the flag
-    stays.
+    The flag means that the change stream has reached the lane's start position. mnc needs it to
+    report the lane as recovered, and to tell sinks how current the collection is. Meanwhile, the
+    collection's position stays at the first event.
     """
     reading = Reading(budget_bytes=1)
     users = reading.route("users")

@@ -142,7 +142,10 @@ async def test_a_crashed_instance_causes_exactly_one_warning_in_the_cluster(
 async def test_a_partitioned_instance_loses_its_collections_until_the_network_heals(
     seed, is_only_deaf
 ):
-    """The other instances take over within two seconds, even if the instance can still send."""
+    """The others take over from a cut-off instance within two seconds, and rebalance on its return.
+
+    The instance is either fully isolated, or can send messages but not receive any.
+    """
     async with working_cluster(seed=seed) as cluster:
         cut_off = seed % 3
         cut = cluster.network.deafen if is_only_deaf else cluster.network.isolate

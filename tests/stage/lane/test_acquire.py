@@ -265,11 +265,12 @@ async def test_a_position_that_has_left_the_oplog_is_kept_by_default():
 
 @virtual_time
 async def test_a_collection_skips_ahead_only_if_its_own_next_event_is_unreadable():
-    """With MONGO_ON_HISTORY_LOST=now, a collection skips an event too large for MongoDB to return.
+    """With MONGO_ON_HISTORY_LOST=now, a lane skips no readable change before an oversized event.
 
-    Such an event fails the shared change stream, so all its lanes restart with the same error. A
-    lane may jump to the current time only if its own next event is the oversized one. Otherwise it
-    would lose readable changes: those of an unaffected collection, or those before the event.
+    An event that is too large for MongoDB to return fails the shared change stream, so every lane
+    restarts with that error. `users` keeps its position while its next event is readable, although
+    `movies` and a later `users` event are too large. Once its next event is too large as well,
+    `users` jumps to the current time.
     """
     world = await make_world()
     options = {"lost_history": "now", "after": EventTooLargeError("too large")}

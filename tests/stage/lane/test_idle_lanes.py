@@ -128,9 +128,10 @@ async def test_an_idle_checkpoint_advances_only_as_far_as_its_own_change_stream(
 async def test_advancing_idle_checkpoints_does_not_skip_events_that_the_stream_loses(monkeypatch):
     """An event is republished if NATS loses it, even though its collection has since become idle.
 
-    Every 30 seconds, mnc advances idle checkpoints by recording "no changes since the last save".
-    That would be false here, because the rate limit has delayed the save that covers the event. If
-    mnc then crashed and the stream lost the event, the next process would skip it.
+    Every 30 seconds, mnc advances idle collections by recording "no changes since the last
+    checkpoint". Here each collection has published an event whose checkpoint write is still
+    postponed by the rate limit, so mnc must not record that. The test then crashes mnc and removes
+    those events from the stream. The next process must publish them again.
     """
     monkeypatch.setattr("mnc.lane.checkpoint_writer.WriteBudget.reserve", lambda _, now: now + 99)
     world = World(duplicate_window_s=0)

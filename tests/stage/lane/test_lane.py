@@ -406,11 +406,11 @@ async def test_the_checkpoint_does_not_skip_an_event_that_arrives_during_a_marke
 
 @virtual_time
 async def test_a_lane_writes_its_marker_while_its_first_events_are_held_back_for_batching():
-    """A starting lane writes its first marker at once, even if its events wait for a larger batch.
+    """A new lane writes its marker when its first events arrive, before it may publish them.
 
-    That write fences out the previous owner, and makes nats-server search all messages stored since
-    the lane started. If the lane waited until other collections had published their backlogs, the
-    search would be long and would delay publishing.
+    In a backlog, events are held back to form larger batches. The first marker write must not wait
+    too: to check its fence, nats-server searches all messages stored since the lane started, and
+    other collections keep adding to those. A lane without events writes no marker.
     """
     world = await make_world()
     lane = world.lane()

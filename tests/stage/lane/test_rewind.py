@@ -207,7 +207,10 @@ async def test_a_rewind_to_a_time_before_the_oplog_window_is_abandoned():
 
 @virtual_time
 async def test_a_cancelled_snapshot_stops_early_and_live_changes_continue():
-    """A cancel request doesn't affect snapshots that are requested later."""
+    """A snapshot that is cancelled midway reads no more documents, and a live change is published.
+
+    A cancel request applies only to earlier snapshots: one that is requested afterwards still runs.
+    """
     world = World()
     _write(world, range(1, 5000))
     process = Process(world, "users")

@@ -78,7 +78,10 @@ async def _insert_for_ever(world, *, first, per_s):
 
 @virtual_time
 async def test_a_snapshot_finishes_even_if_the_collection_keeps_growing():
-    """New documents are published as inserts. A restart doesn't move the snapshot's end."""
+    """A snapshot reads only the 60 original documents, although inserts with higher ids go on.
+
+    mnc restarts several times during the snapshot, and must not extend it to the new documents.
+    """
     world = World()
     world.source.insert("users", 60)
     async with Process(world, "users") as process:
@@ -94,9 +97,11 @@ async def test_a_snapshot_finishes_even_if_the_collection_keeps_growing():
 
 @virtual_time
 async def test_a_snapshot_finishes_despite_constant_inserts_into_its_remaining_id_range():
-    """With random ids, inserts can outpace a rate-limited snapshot.
+    """A snapshot limited to 10 documents a second ends, although 15 a second are inserted.
 
-    The rate limit therefore applies only to as many documents as the collection had at the start.
+    The new ids lie in the range that the snapshot has yet to read, as random ids often do. To catch
+    up, the snapshot drops its rate limit once it has read as many documents as the collection had
+    at the start.
     """
     world = World()
     world.source.insert("users", 60)
@@ -226,11 +231,12 @@ async def test_snapshot_documents_with_invalid_utf8_are_reported_and_still_publi
 
 @virtual_time
 async def test_a_snapshot_stops_if_another_run_has_already_published_documents():
-    """A snapshot raises FenceLostError if an earlier attempt has moved the marker unnoticed.
+    """A snapshot that starts from an outdated position raises FenceLostError and stores nothing.
 
-    The first attempt stored documents 1 and 2. Then document 1 is deleted, so a second attempt from
-    the same position reads 2 and 3. Snapshot positions count documents, so the marker looks as if
-    that second batch were stored. Accepting it as such would skip document 3.
+    A first attempt stores documents 1 and 2, and fails. Document 1 is deleted, so a second attempt
+    from the original position reads 2 and 3. The marker says only "two documents stored". The
+    second attempt must not take that as proof that its own batch was stored, or document 3 would be
+    skipped.
     """
     world = await make_world()
     for number in (1, 2, 3):

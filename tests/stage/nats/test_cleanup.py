@@ -142,8 +142,9 @@ async def _world(**config):
 async def test_old_markers_do_not_accumulate_if_all_consumers_filter_them_out():
     """If no consumer receives markers, each new marker deletes the previous one by a NATS rollup.
 
-    mnc suspends rollups only for consumers that receive markers, which rollups would disturb.
-    Creating a filtered consumer, an outage, or a failure to list consumers must not suspend them.
+    A rollup disturbs consumers that receive markers, so mnc suspends rollups if it finds one. Here
+    every consumer's filter excludes markers. No old marker may be left, even though consumers are
+    created, NATS disconnects, and requests to list the consumers fail.
     """
     async with _world() as world:
         for _ in range(8):

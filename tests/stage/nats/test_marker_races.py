@@ -113,11 +113,12 @@ async def test_a_renewed_marker_does_not_hide_a_late_event_of_the_previous_owner
 
 @virtual_time
 async def test_a_writer_does_not_reuse_cached_state_for_a_different_marker():
-    """When two instances publish a collection in turn, neither relies on what it last published.
+    """What an instance remembers of a collection is ignored once another instance has published.
 
-    A publishes event 1, B event 2, and A event 3. The header `Mnc-Previous` points to the preceding
-    event, so that consumers can detect gaps. A knows only of event 1, so it must omit the header.
-    B's next batch, with the fence from event 2, is rejected even after B has reread the position.
+    Instance A publishes event 1, instance B event 2, and A event 3. Event 3 must have no
+    `Mnc-Previous` header (the link to the preceding event), because A would wrongly link to event
+    1. B then rereads the marker, but publishes with its outdated fence from event 2, which must
+    raise FenceLostError.
     """
     server = FakeNatsServer(unix_time)
     async with _owner(server) as port, _owner(server) as other:

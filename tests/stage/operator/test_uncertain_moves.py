@@ -74,9 +74,10 @@ def test_the_rewind_suggested_by_a_warning_recovers_skipped_changes(before, afte
 def test_switching_from_a_glob_to_names_soon_after_a_drop_warns_of_skipped_changes():
     """`mnc` warns if it may have skipped changes of a collection that was dropped and recreated.
 
-    mnc deletes the checkpoint after the drop. While mnc is down, the collection is recreated and
-    the glob is replaced with names. A marker without a checkpoint looks like a deliberate reset, so
-    mnc starts from now. The `mnc rewind` in the warning recovers the skipped insert.
+    `users` is watched through a glob and dropped, so mnc deletes its checkpoint, but its marker
+    remains. While mnc is down, an insert recreates `users`, and the settings change to list it by
+    name. To mnc, this looks as if an operator had deleted the checkpoint to skip ahead, so it skips
+    the insert. Running the `mnc rewind` command from the warning publishes the insert.
     """
     steps = [_GLOBS, *_RECENT_RELEASE, *_STOP, Write("users", _WAITING), _NAMES, Sleep(5)]
     outcome = run(steps)

@@ -83,10 +83,11 @@ async def test_enabling_automatic_snapshots_repairs_an_earlier_loss_of_the_strea
 async def test_an_oplog_gap_is_reported_for_existing_and_newly_created_collections(
     policy, expected
 ):
-    """Changes leave the oplog while mnc is down, including those of a collection created meanwhile.
+    """While mnc is down, changes to `users` and to a new collection fall out of the oplog.
 
-    Both collections report `changes_skipped`, unless MONGO_ON_HISTORY_LOST=snapshot republishes
-    their documents. Discovery reports its own gap in either case.
+    With MONGO_ON_HISTORY_LOST=now, both collections report `changes_skipped`. With `snapshot`,
+    neither does, because their documents are republished. In both cases, mnc reports
+    `discovery_skipped`: the change stream that finds new collections for a glob has a gap too.
     """
     world = World()
     async with running(world, "users", "new_*"):

@@ -45,11 +45,11 @@ def _exported(instance):
 def test_the_oplog_alarm_fires_when_a_third_of_the_window_or_one_hour_is_left(
     lag_h, window_h, expected
 ):
-    """The alarm warns that a position will soon leave the oplog. The earlier threshold applies.
+    """The alarm that a position will soon leave the oplog fires at whichever threshold comes first.
 
-    A 48-hour oplog raises the alarm at a lag of 32 hours, and a 2-hour oplog at one hour. But the
-    lag must also exceed a quarter of the window, or a short oplog would always raise the alarm: a
-    lag of 6 minutes on a 30-minute oplog raises none.
+    With a 48-hour window, that is at a lag of 32 hours (a third is left). With a 2-hour window, it
+    is at a lag of one hour (one hour is left). A window under an hour would always be in alarm, so
+    the lag must also exceed a quarter of the window. An unlimited window raises no alarm.
     """
     assert is_ending(lag_s=lag_h * _HOUR, window_s=window_h * _HOUR) == expected
 
@@ -126,7 +126,11 @@ async def test_an_idle_collection_raises_the_oplog_alarm_only_when_an_unpublishe
 
 @virtual_time
 async def test_the_oplog_alarm_also_covers_the_position_of_discovery():
-    """Discovery has its own change stream, whose position can leave the oplog while it stalls."""
+    """`oplog_ending` is also reported if the change stream that finds new collections falls behind.
+
+    That change stream ("discovery") serves globs and has its own position. Here it stalls for
+    longer than the oplog window, while no collection matches the glob.
+    """
     world = _world(window_h=12)
     async with running(world, "new_*") as instance:
         await trio.sleep(20)

@@ -51,7 +51,11 @@ async def ask(probes, nursery, monkeypatch):
     ids=["answers", "refuses", "hangs"],
 )
 async def test_the_health_endpoint_reports_which_server_is_down(probes, ask, check, status, state):
-    """The body of `/health` is byte for byte that of the connector that mnc replaces."""
+    """`/health` returns 503 and `"mongo":"DOWN"` if the MongoDB check fails or hangs.
+
+    The body is compared byte for byte, because it must match that of the connector that mnc
+    replaces.
+    """
     probes.checks["mongo"] = check
     answer = await ask("/health")
     assert answer.status_code == status
