@@ -19,7 +19,8 @@ def test_replayed_events_get_a_new_token_a_new_message_id_and_a_progress_header(
     """`mnc rewind` publishes old changes again, and they must not be discarded as duplicates.
 
     Each gets a synthetic resume token, a new id, and an `Mnc-Rewind` header that records how far
-    the replay has got. Changes after the position at which the rewind was started are not replayed.
+    the replay has got. Here the collection had reached event 4 when the rewind began, so of events
+    2 to 6, only 2 to 4 are replayed.
     """
     steps = [_REWIND._replace(replayed=token(number), events=6 + number) for number in (2, 3, 4)]
     assert rewound(events(2, 6), _REWIND) == [
@@ -36,10 +37,10 @@ def test_replayed_events_get_a_new_token_a_new_message_id_and_a_progress_header(
 def test_a_replayed_event_that_triggers_a_snapshot_ends_the_rewind():
     """If `mnc rewind` replays a rename that starts a snapshot, the snapshot replaces the rewind.
 
-    Renaming a collection to a watched name can start a snapshot, because MongoDB emits no events
-    for its documents. When that rename is replayed, the snapshot must begin at the position where
-    the rewind would have ended. Beginning at the rename's original position would move the marker
-    backwards, and a restart would then publish later changes twice.
+    A rename can start a snapshot because MongoDB emits no events for the renamed documents. Here a
+    rewind of the events up to 4 replays such a rename, event 2. The snapshot must take the position
+    at which the rewind would have ended. With the position of event 2, a restart would publish
+    events 3 and 4 again.
     """
     rename = with_progress(event(2).replace(headers="a: b\r\n"), Snapshot(token(2)))
     (message,) = rewound([rename], _REWIND)

@@ -141,12 +141,12 @@ def test_a_collection_missing_from_a_restored_stream_skips_its_initial_idle_peri
 
 
 def test_the_idle_periods_known_to_a_checkpoint_include_the_ongoing_one():
-    """A checkpoint lists past periods without changes, which mnc may skip when it resumes.
+    """The time from a collection's last change to its checkpoint's position counts as idle.
 
-    Here the list is empty, but the last change was at second 100 and the position is at second
-    9000. A starting lane adds that period to the list, because the next change overwrites both
-    values. Without the period, a stream restored from a backup would have to resume from second
-    100, which may have left the oplog.
+    Here the checkpoint lists no past idle periods, but its last change is at second 100 and its
+    position at second 9000, so `known_to` returns that period. If the stream is later restored from
+    a backup, mnc can skip the period instead of resuming at second 100, which may have left the
+    oplog.
     """
     position = Position(token=_at(100)).advance(_at(9000))
     assert known_to(SavedCheckpoint(position=position, stream_seq=7, last_event_seq=5)) == _QUIET

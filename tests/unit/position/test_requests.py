@@ -75,11 +75,11 @@ def test_a_rewind_to_a_future_time_does_not_change_the_position():
 
 
 def test_a_pause_leaves_the_position_unchanged_and_a_resume_requires_a_lane_restart():
-    """`mnc pause` and `mnc resume` each store a request in the collection's checkpoint.
+    """A pause request doesn't move the position, and a pending resume request restarts the lane.
 
-    A pause request must not move the position, so that the collection later continues without a
-    gap. A lane handles requests only when it starts. So if a resume request is pending for a lane
-    that is already running, the lane must be restarted, or the request would never be cleared.
+    `mnc pause` and `mnc resume` store their request in the collection's checkpoint. A lane clears
+    requests only when it starts. So `has_effect`, which tells whether a running lane needs a
+    restart, must be true for a resume request.
     """
     for pause in ("pause", "paused"):
         assert carry_out(_QUIET, Requests(pause=pause)) == (_QUIET, NO_REQUESTS)

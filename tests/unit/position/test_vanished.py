@@ -32,12 +32,12 @@ _PURGED = StreamHistory(created_s=10, last_seq=90, expired_until_s=-math.inf, id
 def test_a_replaced_stream_counts_as_data_loss_but_a_purge_or_expiry_does_not(
     stream, is_lost, until_s
 ):
-    """At startup, the stream has none of a collection's messages, although some were published.
+    """If all of a collection's messages are gone at startup, mnc reports loss only for some causes.
 
-    If the stream was recreated, mnc reports lost events, unless they had expired anyway. A purge
-    loses nothing by accident, but it removes the marker, so mnc resumes from the checkpoint, which
-    may lag. If the stream had stored messages after that checkpoint, their events may be published
-    again, and mnc warns of duplicates up to the time `until_s`.
+    A recreated stream has lost events, unless they had expired or none were ever published. A purge
+    is deliberate, and isn't reported as loss. But without its marker, the collection resumes from
+    the checkpoint, which may lag. So if the purged stream had messages after the checkpoint, mnc
+    warns that changes up to the time `until_s` may be published twice.
     """
     history = _PURGED._replace(**stream)
     assert has_lost_events(_SAVED, history) == is_lost

@@ -176,7 +176,11 @@ _LINE = "x" * 100_000
 
 
 def test_a_stalled_log_reader_causes_dropped_lines_instead_of_blocking():
-    """Buffered lines arrive later and in order, followed by the number of dropped lines."""
+    """If nothing reads the log's pipe, logging doesn't block: it drops lines once its buffer fills.
+
+    When reading resumes, the buffered lines arrive in order, followed by a `log.lines_lost` event
+    with the number of dropped lines.
+    """
     reading, writing = os.pipe()
     with open(writing, "w") as stream, written_in_thread(stream) as lines:  # noqa: PTH123
         configure_logging("info", "json", lines)

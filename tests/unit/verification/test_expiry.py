@@ -39,12 +39,12 @@ def _info(config, *, created="2025-01-01T00:00:00Z", first_ts="2025-01-01T11:30:
 def test_verify_assumes_expired_events_only_if_a_stream_limit_could_have_removed_them(
     config, link, expected
 ):
-    """`mnc verify` compares each document in MongoDB with its latest event in the stream.
+    """`mnc verify` accepts that a document has no event only if retention may have removed it.
 
-    A document may have no event because retention removed it, but only some limits can do that. For
-    example, a size limit removes events with `discard: old`, but not with `discard: new`. `link` is
-    the header in which the collection's oldest remaining event names its predecessor: 0 means that
-    there was none, so nothing has expired, and None means unknown.
+    For example, a size limit removes events with `discard: old`, but not with `discard: new`.
+    `expected` is the sequence number below which events may have expired, or 0 if none have. `link`
+    is the oldest remaining event's reference to the collection's previous event: 0 if there was no
+    previous event, and None if that is unknown.
     """
     assert horizon(_info(config), has_id=True, first_seq=_OLDEST, link=link) == expected
 

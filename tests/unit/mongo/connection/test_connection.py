@@ -212,7 +212,11 @@ def _say(replica_set, address, hello):
 
 
 def test_a_server_without_a_valid_replica_set_config_gets_a_suggested_fix():
-    """The hint is `rs.initiate()` or `rs.reconfig()`, and appears only if no real member is up."""
+    """If no reachable server belongs to a replica set, mnc suggests a command that fixes that.
+
+    The command is `rs.initiate()` for a server that has had no replica set config since it started,
+    and otherwise `rs.reconfig()`. Nothing is suggested while another server answers as a secondary.
+    """
     found = ReplicaSet(restarted=None)
     assert found.why_no_primary() is None
     _say(found, _ADDRESS, {**_GHOST, "topologyVersion": {"counter": 0}})

@@ -225,7 +225,12 @@ def test_translated_errors_omit_the_original_error_message(error):
     ],
 )
 def test_pipeline_errors_quote_the_server_only_when_the_change_stream_is_being_opened(code, name):
-    """Later server messages may contain documents. In both cases the error names MONGO_PIPELINE."""
+    """An error about MONGO_PIPELINE includes MongoDB's message only when it is safe to print.
+
+    While the change stream is being opened, the message is about the pipeline itself. Afterwards it
+    may quote a document, so mnc omits it. Either way, the error names the setting and MongoDB's
+    error code.
+    """
     words = "Invalid $set :: caused by :: unknown operator"
     error = _raw(OperationFailure(_SECRET, code, {"codeName": name, "errmsg": words}))
     refused = pipeline_error(error, opening=True)
@@ -304,8 +309,8 @@ def test_each_cause_of_a_connection_failure_has_its_own_message_and_suggested_fi
 ):
     """The operator sees the cause, such as DNS or TLS, instead of PyMongo's raw message.
 
-    PyMongo raises ConfigurationError for a DNS outage or an old server, so that type is retried
-    too.
+    Every cause leads to a reconnect, even if PyMongo raises it as a ConfigurationError, as it does
+    for a DNS outage or an old server.
     """
     for error in (_unreachable(reason), ConfigurationError(f"{reason} {_SECRET}")):
         for translated in (source_error(error), checkpoint_error(error)):

@@ -64,12 +64,12 @@ def _update(token, **fields):
 
 
 def test_an_oversized_event_read_field_by_field_gets_no_fields_from_other_events():
-    """An event over 16 MiB is fetched in parts, by reopening the change stream per large field.
+    """When mnc rereads an event over 16 MiB to fetch it in parts, it skips any other event.
 
-    The user's pipeline may filter on `fullDocument`, which MongoDB looks up anew on each read. So
-    an earlier event that was filtered out at first may match on a later read, and arrive ahead of
-    the oversized event. mnc must skip it, or it would publish the oversized event with another
-    event's document.
+    For each large field, mnc reopens the change stream at the same position. Here the first read
+    returns only event 2, but later reads return event 1 before it. That can happen if the user's
+    pipeline filters on `fullDocument`, which MongoDB looks up anew on each read. Event 2 must not
+    get the document of event 1.
     """
     event = _update("2", fullDocument={"n": 2}, updateDescription={"n": 2})
     server = _Oplog([event], [_update("1", fullDocument={"n": 1}), event])
@@ -237,11 +237,12 @@ def test_the_lookup_of_documents_moved_between_shards_waits_for_the_latest_event
 
 
 def test_a_document_that_changed_shards_before_a_resharding_is_not_published_as_deleted():
-    """MongoDB emits a `delete` when a document changes shards, so mnc checks if it still exists.
+    """The shard key at the time of a `delete` decides whether the document may only have moved.
 
-    The check is unnecessary if the shard key is the immutable `_id`. But here the collection was
-    resharded to `_id` only after the event, as the old shard key in the event's `documentKey`
-    shows.
+    MongoDB emits a `delete` when a shard key update moves a document to another shard. That can't
+    happen with the current shard key, the immutable `_id`. But the first event's `documentKey`
+    still has the old shard key, `region`, so mnc looks the document up and publishes a `replace`.
+    The second event has only `_id`, and remains a `delete`.
     """
     without_key = _event(2, "delete", documentKey={"_id": 2})
     found, _ = _read(_ReshardedServer(1), _event(1, "delete"), without_key)

@@ -101,11 +101,12 @@ def test_a_kv_bucket_with_a_wrong_or_missing_source_gets_a_new_source_config(fou
 
 
 def test_updating_a_kv_bucket_from_an_earlier_mnc_version_is_optional():
-    """A key-value bucket from an older mnc still works, even if its config can't be updated.
+    """For a key-value bucket from an older mnc, a config update is planned but not required.
 
-    The planned update enables message TTLs, so that tombstones can expire. If the bucket refers to
-    oversized documents in the object store, where older versions let them expire, the update also
-    changes the bucket's `sources`. That makes NATS fill the bucket from the event stream again.
+    The update enables message TTLs, so that tombstones can expire. With `has_payloads`, the
+    bucket's entries refer to oversized documents in the object store, which the older mnc may have
+    let expire. The update then also changes `sources`, so that NATS refills the bucket from the
+    event stream.
     """
     found = _of_earlier_version()
     plan = plan_bucket(_WANTED, found, _EVENTS, generation=_generation(71))
@@ -280,11 +281,12 @@ def _last(seq, copied=0, *, key="1", payload=b"", **headers):
 def test_drop_and_snapshot_events_determine_whether_a_kv_bucket_is_complete(
     gone, begin, end, oldest, is_complete
 ):
-    """A key-value bucket is complete if it is known to hold every document of its collection.
+    """A key-value bucket is known to hold every document after a finished snapshot or a drop.
 
-    That is the case after a finished snapshot, or after a drop, which leaves no documents. Older
-    entries are then obsolete. A snapshot or drop proves nothing if it dates from before the bucket
-    was last connected to the event stream (here, at message 10).
+    `gone`, `begin` and `end` are the bucket's last drop or rename, snapshot start and snapshot end.
+    Entries before the sequence number `oldest` belong to deleted documents. The bucket is not
+    complete if the drop or rename announces a pending snapshot or rewind, or if the events predate
+    the bucket's current source (set here at message 10).
     """
     found = Boundaries.of(gone, begin, end, since=10)
     assert (found.oldest, found.is_complete) == (oldest, is_complete)

@@ -163,13 +163,14 @@ def test_a_subject_transform_affects_events_if_its_source_overlaps_their_subject
 def test_non_atomic_batches_are_used_only_on_a_single_server_with_durable_storage(
     setting, expected
 ):
-    """A single server writes atomic batches to disk slowly, so mnc sends ordinary messages instead.
+    """Batches are non-atomic only on a single server, in a file stream that keeps its events.
 
-    Each message is then stored only if the previous one was. After an interruption, the last event
-    in the stream shows how much of the batch was stored. Work-queue retention or `max_age` could
-    remove that event, and cause duplicates, so such streams get atomic batches. So do NATS
-    clusters, where an interrupted batch may stall a replica, and memory streams, which would gain
-    no speed.
+    Atomic batches are slow there, so mnc sends ordinary messages. Other setups keep atomic batches:
+
+    - Work-queue retention or `max_age` could remove the last stored event, which mnc needs in order
+      to continue an interrupted non-atomic batch without duplicates.
+    - In a NATS cluster, an interrupted non-atomic batch may stall a replica.
+    - A memory stream would gain no speed.
     """
     config = config_with(storage="file", retention="limits")
     assert takes_chains(config.with_fields(**setting), in_cluster=False) is expected

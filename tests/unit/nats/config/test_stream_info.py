@@ -66,12 +66,11 @@ def test_a_stream_source_defaults_to_all_subjects_from_the_first_message():
 
 
 def test_a_failed_stream_source_counts_towards_lag_but_not_towards_idle_time():
-    """A key-value bucket copies events from its `sources`, and mnc monitors that via STREAM.INFO.
+    """A stream's lag is summed over all `sources`, but its idle time omits those with an error.
 
-    The lag is the sum of all sources' pending messages. The idle time is the longest time without
-    contact with a source, and mnc restarts the copying if that time gets too long. The restart is
-    meant for a source that stalls silently, so a source that reports an error is left out of the
-    idle time.
+    Here a healthy source is 3 messages behind and was last active 2 s ago. A failed one is 4 behind
+    and was last active 90 s ago. So the lag is 7, and the idle time is 2 s. mnc uses the idle time
+    to restart a key-value bucket's source that has stalled without reporting an error.
     """
     failed = {"lag": 4, "active": 90 * _NS, "error": {"code": 500}}
     info = info_with(sources=[{"lag": 3, "active": 2 * _NS}, failed])
@@ -135,10 +134,11 @@ def test_a_desired_replica_is_pending_until_it_is_assigned(cluster, pending):
 def test_cluster_info_shows_whether_there_is_a_leader_and_whether_it_sent_the_reply(
     reply, is_leaderless, is_from_leader
 ):
-    """Any server with a replica may answer a STREAM.INFO request, not only the stream's leader.
+    """A STREAM.INFO reply's `cluster` field shows if there is a leader, and if the leader answered.
 
-    mnc derives both facts from the reply's `cluster` field. A standalone server counts as the
-    leader.
+    `replicas` lists every server with a copy except the one that answered. So if the leader is in
+    that list, the reply came from a follower. A server with the only copy counts as the leader for
+    this purpose, even if the reply names no leader.
     """
     cluster = ClusterInfo.in_reply(reply)
     assert (cluster.is_leaderless, cluster.is_from_leader) == (is_leaderless, is_from_leader)

@@ -35,12 +35,12 @@ def test_a_marker_round_trips_through_its_json_encoding():
 
 
 def test_a_rewritten_marker_keeps_the_sequence_numbers_and_unknown_fields_of_the_original():
-    """`mnc` periodically copies an idle collection's marker to the end of the stream.
+    """A copy of a marker keeps the original's fence, last event number and unknown fields.
 
-    The lane isn't told, and still knows the marker by its original sequence number, 70. So the copy
-    records that number in the field `renews`, or the lane would take the copy for another
-    instance's write. The sequence number of the last event, and fields that a newer version of mnc
-    has added, are preserved too, even in a copy of the copy.
+    mnc periodically copies an idle collection's marker to the end of the stream, without telling
+    the lane. The lane's fence is still the original's sequence number, 70, so the copy records that
+    number in `renews`. Otherwise the lane would take the copy for another instance's write. A copy
+    of the copy has the same fence and last event number.
     """
     original = _stored(to_json({**_POSITION, "previous": -1, **_UNKNOWN}))
     payload = original.encode_renewed(covers=80)
@@ -62,11 +62,11 @@ def test_the_final_marker_of_a_dropped_collection_gets_a_new_fence_and_keeps_unk
 
 
 def test_a_stale_sequence_number_in_the_final_marker_of_a_dropped_collection_is_ignored():
-    """The last marker of a dropped collection must invalidate the old fence, to stop late batches.
+    """In a dropped collection's final (`released`) marker, the field `renews` is not the fence.
 
-    When mnc copies a marker, the field `renews` normally keeps the original's sequence number (here
-    5) valid as the fence. Older versions of mnc left that field in a dropped collection's last
-    marker too. It is ignored there, so the fence is that marker's own sequence number, 70.
+    In other markers, `renews` keeps an earlier marker's sequence number (here 5) valid as the
+    fence. Older versions of mnc left the field in the final marker too, which would let a stalled
+    instance publish after the drop. So the fence is the final marker's own sequence number, 70.
     """
     assert _stored(to_json({**_POSITION, "renews": 5, "released": True})).fence == 70
 

@@ -173,11 +173,12 @@ async def test_a_marker_is_rewritten_after_a_quarter_of_the_streams_max_age():
 async def test_cleanup_of_superseded_markers_depends_on_the_age_and_distance_of_the_oldest(
     behind, age_s, expected
 ):
-    """Deleting a collection's outdated markers makes NATS scan all messages since the oldest one.
+    """A collection's outdated markers are deleted before that gets expensive, but not afterwards.
 
-    So mnc deletes them once the oldest is over an hour old or many messages follow it, but not if
-    so many follow that the scan is expensive. If the stream has too many outdated markers, mnc
-    deletes them regardless of the cost.
+    Deleting them makes NATS scan the `behind` messages that follow the oldest one. With 200 such
+    messages, mnc waits until that marker is an hour old. With 20,000, it deletes them at once, and
+    with 500,000, it leaves them. If the stream has too many outdated markers (`is_over_budget`),
+    mnc always deletes them.
     """
     stream = _Stream()
     oldest, last = await stream.found(behind=behind, age_s=age_s), await stream.found(age_s=0)

@@ -62,10 +62,11 @@ def test_discovery_in_a_database_resumes_from_this_connectors_latest_checkpoint(
 
 
 def test_discovery_across_databases_continues_from_this_connectors_previous_discovery():
-    """A search for new collections in all databases starts without a checkpoint of its own.
+    """Discovery of new collections in all databases prefers this connector's earlier position.
 
-    It continues where this connector's previous search stopped, even if that covered one database.
-    Only if there was none does it use the position of another connector's search of all databases.
+    Having no checkpoint yet, it continues where this connector's previous discovery stopped (5),
+    even if that covered only one database. If there was none, it continues from another connector's
+    discovery across all databases (7), but not from one in a single database (9).
     """
     foreign = [
         Search(ALL_DATABASES, "theirs", False, token(7)),
