@@ -68,10 +68,11 @@ def _expect_failure(checkout, test, error="assert 1 == 2"):
 
 
 def test_a_fault_in_any_current_program_fails_the_old_tests(checkout, tmp_path):
-    """Breaking each current program on purpose makes a test of the last release fail.
+    """The last release's tests fail if the current CLI, client, sink or manifests are broken.
 
-    `.scripts/compatibility` runs the last release's tests against the current code. If it ran that
-    release's own programs by mistake, the tests would pass whatever we broke.
+    `.scripts/compatibility` runs those tests against the current code. If it used that release's
+    own code by mistake, they would pass whatever we broke. So this test breaks a copy of the
+    checkout, and expects each selected old test to fail with the injected error.
     """
     for name, text in _BROKEN_FILES.items():
         (checkout / name).write_text(text)

@@ -82,10 +82,11 @@ async def test_a_large_document_is_exempt_from_garbage_collector_scans(mongo):
 
 
 async def test_a_resume_token_is_rejected_if_mongodb_has_no_event_at_its_time(mongo):
-    """A stored position is rejected if the oplog has no event at the time of its last event.
+    """`mnc` checks that the last event it published is in the oplog, and fails if it isn't.
 
-    MongoDB is then another cluster, or was restored from a backup, so resuming could silently skip
-    changes. The check must fail both when that time has no later event, and after a later insert.
+    A missing event means that MongoDB is another cluster or was restored from a backup, so resuming
+    could silently skip changes. The test checks a made-up token twice: before and after an insert
+    adds a newer event to the oplog.
     """
     start = await mongo.source.current_token()
     between = ResumeToken.before(start.cluster_time.seconds - 1, 2**31)

@@ -156,14 +156,14 @@ async def test_a_partly_stored_batch_is_found_even_if_the_marker_was_rewritten_a
 async def test_a_partly_stored_batch_is_found_before_or_after_a_marker_of_an_old_release(
     jetstream, connect, messages
 ):
-    """After an upgrade, mnc finds the events that version a24e598 stored without their marker.
+    """After an upgrade, mnc resumes after the events that an old version stored without a marker.
 
-    A partly stored batch leaves such events, and overlooking them would publish them twice. Current
-    markers record where in the stream to search for them, but that version's markers don't. It also
-    rewrote the old marker after a failed batch, so the events may be before or after the marker.
+    An interrupted batch leaves such events, and mnc would publish them twice if it missed them. The
+    markers of version a24e598 don't say where to search. The events may even precede the last
+    marker, because that version wrote its previous marker again after a failed batch.
 
-    `messages` is the stream's content, in which a number stands for that many events of another
-    collection.
+    `messages` lists what is stored, in order: the old version's marker, the interrupted batch, and
+    numbers of events of another collection.
     """
     old = jetstream.port
     await old.ensure()

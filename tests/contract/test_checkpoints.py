@@ -331,7 +331,10 @@ async def test_cancelling_one_save_does_not_cancel_a_concurrent_save(mongo_store
 
 
 async def test_many_checkpoints_are_read_at_once(mongo_store, mongo_client, database):
-    """`load_all` ignores other streams, and a damaged checkpoint doesn't affect the rest."""
+    """`load_all` returns each requested collection's checkpoint, or an error if it is damaged.
+
+    A collection is left out if it has no checkpoint, or only one for another JetStream stream.
+    """
     stored, spoilt, elsewhere, missing = (
         Namespace(database="test", collection=name) for name in "abcd"
     )

@@ -100,11 +100,11 @@ async def test_a_consumer_that_keeps_lagging_by_the_whole_retention_is_reported_
 async def test_consumer_lag_is_measured_from_the_oldest_unread_event_not_the_ack_floor(
     stream, monkeypatch, is_large
 ):
-    """A consumer of an idle collection isn't reported as lagging as soon as a new event arrives.
+    """A consumer of an idle collection isn't reported as lagging just because a new event arrives.
 
-    Its ack floor is old only because there was nothing to acknowledge, so mnc uses the age of the
-    oldest unread event. In a large stream, a search for that event by the consumer's subject filter
-    would block publishing, so mnc must reach the same result with an unfiltered search.
+    Its last acknowledgement is old, but it had nothing to read since. So mnc looks up the oldest
+    unread event, and uses that event's age. In a large stream (`is_large`), this lookup must not
+    use the consumer's subject filter, because a filtered search would block publishing.
     """
     await stream.write("movies")
     await stream.add("quiet", "movies")

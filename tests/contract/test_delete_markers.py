@@ -52,9 +52,10 @@ async def _wait_for_markers(harness, count):
 async def test_publishing_continues_after_expired_events_were_replaced_by_delete_markers(
     jetstream, storage
 ):
-    """The collection's position marker doesn't expire with the events.
+    """After a collection's events expire, its position is unchanged and its next batch is accepted.
 
-    A delete marker is a placeholder that JetStream leaves when it removes a subject's last message.
+    JetStream replaces each subject's last expired message with a placeholder, a "delete marker".
+    mnc's own marker, which holds the position, is unrelated to those and doesn't expire.
     """
     port = jetstream.port
     await jetstream.ask("STREAM.CREATE", {"name": jetstream.name, "storage": storage, **_EXPIRING})

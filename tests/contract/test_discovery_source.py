@@ -48,7 +48,10 @@ async def test_the_collections_of_many_databases_are_listed(mongo_client, mongo_
 
 
 async def test_discovery_finds_new_collections_that_match_its_globs(discovery):
-    """The discovery change stream omits writes to collections that are already known."""
+    """Discovery reports a write only if its collection matches the globs and isn't yet known.
+
+    With the globs `orders_*` and `!orders_old`, writes to `users` and `orders_old` are ignored.
+    """
     source = discovery.source("orders_*", "!orders_old")
     await discovery.insert("orders_0")
     start = await source.current_token()

@@ -243,7 +243,8 @@ async def test_a_snapshot_can_resume_after_an_id_of_any_bson_type(
 async def test_a_snapshot_stops_at_the_id_that_was_highest_when_it_began(users, options):
     """Documents that are inserted with higher ids during a snapshot don't prolong it.
 
-    The bound holds even if `_id` 4, the highest, is deleted or reinserted as 4.0.
+    The snapshot begins with the ids 0 to 4, and must not read 5 to 8, which are inserted later.
+    That still holds if document 4 is deleted, or reinserted with the double 4.0 as its `_id`.
     """
     users.create(**options)
     empty = await users.source.last_key(users.namespace, since=users.now())

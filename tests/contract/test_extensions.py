@@ -92,12 +92,12 @@ async def test_an_extension_is_ignored_once_its_checkpoint_has_been_saved_again(
 
 
 async def test_a_process_whose_save_was_stale_cannot_advance_the_newer_checkpoint(stores):
-    """A process with an outdated position can't advance the checkpoint that another process saved.
+    """A process that is behind the stored checkpoint can't advance it by reporting idle progress.
 
-    To save writes, an idle collection's progress goes into a separate document, as an "extension":
-    "no changes from my last save up to this token". Here that save was ignored, because the
-    checkpoint was already further ahead. The extension must be ignored too, or a restart could skip
-    changes.
+    An idle collection's progress is stored as an "extension", which means "no changes between my
+    last save and this token". Here the checkpoint is at token 5, so another process's save of an
+    earlier token is ignored. That process's extension to token 9 must be ignored too, or a restart
+    could skip the changes between 5 and 9.
     """
     later = checkpoint(5, stream_seq=9)
     await stores.store().save(NAMESPACE, later)

@@ -54,7 +54,11 @@ async def _headers(harness):
 async def test_atomic_batches_are_used_unless_the_account_is_known_to_be_nearly_full(
     limited, limit, user, is_atomic
 ):
-    """nats-server may store only part of an atomic batch that reaches the storage limit."""
+    """Near the NATS account's storage limit, mnc sends ordinary messages instead of atomic batches.
+
+    nats-server may store only part of an atomic batch that reaches the limit. If mnc lacks the
+    permission to read the limit, it keeps using atomic batches.
+    """
     harness = await limited(limit, user)
     fence = await harness.port.publish(batch_of(harness, 1, 2, 3))
     assert ["Nats-Batch-Id" in it for it in await _headers(harness)] == [is_atomic] * 4
@@ -147,12 +151,12 @@ async def test_events_resent_to_a_work_queue_near_the_storage_limit_are_deduplic
 async def test_a_stream_with_a_subject_transform_gets_one_event_per_batch_near_the_storage_limit(
     limited,
 ):
-    """Near the account's storage limit, each event is sent atomically with a marker of its own.
+    """Near the account's storage limit, a stream that rewrites subjects gets batches of one event.
 
-    nats-server may store only part of a larger atomic batch that reaches the limit. mnc normally
-    switches to ordinary messages then, and after a failure searches by subject for the events that
-    were stored. A subject transform would hide those events from the search, and they would be
-    published twice.
+    An atomic batch of several events may be only partly stored at that limit. Other streams get
+    ordinary messages instead, because mnc can find those by subject after a failure. Here it
+    couldn't, and would publish them twice. So a batch of two events is rejected, and a single event
+    is sent atomically with its marker.
     """
     transform = {
         "src": "cs.*.*.*",

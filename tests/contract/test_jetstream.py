@@ -143,11 +143,11 @@ async def test_a_marker_is_plain_json_with_the_documented_fields(jetstream):
 
 
 async def test_the_loss_of_a_marker_is_detected_even_after_a_new_marker_was_written(jetstream):
-    """A purge is still reported as data loss after an active collection has published again.
+    """`has_lost_markers` reports a purge, once, even if a collection has published again since.
 
-    mnc periodically checks that its latest markers still exist, and if one is gone, makes all lanes
-    recheck their positions. The active collection's new marker must not hide the purge from that
-    check, because idle collections publish nothing and wouldn't notice it themselves.
+    mnc polls this method, and makes all lanes recheck their positions if it returns True. Idle
+    collections depend on that, because they publish nothing and so can't notice the purge. A busy
+    collection's new marker must therefore not hide the loss of its old marker.
     """
     port = jetstream.port
     await port.ensure()

@@ -119,9 +119,11 @@ async def test_an_event_gets_no_predecessor_link_if_a_partly_stored_batch_was_pu
 async def test_the_payload_size_check_leaves_room_for_a_long_previous_event_header(
     start_own_nats, connect
 ):
-    """An event's size includes its `Mnc-Previous` header, which can contain a long subject.
+    """The largest events that pass mnc's size check still fit `max_payload` with all their headers.
 
-    If the header pushed an event over `max_payload`, every retry would cause a disconnect.
+    The `Mnc-Previous` header points to the collection's previous event. With some subject
+    templates, it also contains a subject filter, here of over 300 bytes. If the check ignored those
+    bytes, NATS would close the connection on every attempt to publish the event.
     """
     url = start_own_nats(extra_config="max_payload: 4096").url
     words = ".".join(["w" * 40] * 8)

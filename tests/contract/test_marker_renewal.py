@@ -201,12 +201,12 @@ async def test_renewing_a_marker_does_not_hide_an_event_that_was_stored_after_it
 async def test_a_writer_must_rewrite_a_marker_that_another_process_renewed_before_publishing(
     jetstream, connect
 ):
-    """After another process has renewed the marker, a writer must write a marker before any event.
+    """After process B renews process A's marker, A's events are rejected until A writes a marker.
 
-    Renewal copies an idle collection's marker to the end of the stream. The renewing process
-    doesn't check again for events behind its copy, so its next copy could hide the events of a
-    partly stored batch, and they would be published twice. A new marker shows that process that
-    somebody else is publishing.
+    Renewal copies an idle collection's marker to the end of the stream. B assumes that no events
+    follow its copy for as long as that copy is the newest marker. If A stored part of a batch
+    without writing a marker first, B's next copy would hide those events, and they would be
+    published twice.
     """
     port = await _take_over(jetstream, connect)
     fence = await port.publish(batch_of(jetstream, 1, 2))

@@ -235,7 +235,11 @@ async def test_batch_headers_are_added_to_each_event_in_both_publishing_modes(un
 
 
 async def test_an_in_memory_stream_gets_an_atomic_batch_even_for_a_single_event(in_memory):
-    """`mnc` avoids small atomic batches only where the server would write each one to a file."""
+    """With `storage: memory`, even one event and its marker are sent as an atomic batch.
+
+    With file storage, a single NATS server first writes each atomic batch to a file, so mnc sends
+    small batches as ordinary messages. An in-memory stream doesn't have that cost.
+    """
     await in_memory.port.ensure()
     await in_memory.port.publish(batch_of(in_memory, 1))
     messages = await trio.to_thread.run_sync(read_messages, in_memory.url, in_memory.name)

@@ -206,9 +206,10 @@ async def test_a_payload_stays_intact_if_the_acknowledgement_of_its_upload_is_lo
 
 
 async def test_a_delayed_upload_does_not_overwrite_the_payload_of_its_retry(payloads, monkeypatch):
-    """The payload of an event that is too large for a NATS message is put in an object store.
+    """An upload that completes after its own retry fails, and leaves the retry's payload intact.
 
-    An upload's last message may time out, and still arrive after the retry through another server.
+    The payload of an event that is too large for a NATS message is uploaded to an object store. The
+    upload's last message may time out, and then reach NATS after the retry has finished.
     """
     await payloads.store.put("82AA", b"creates the bucket")
     stored = []
@@ -484,8 +485,9 @@ async def _listed(payloads):
 async def test_the_payload_of_a_key_value_entry_is_listed_and_fetched_by_its_message_id(payloads):
     """A value too large for a key-value bucket is stored as an object named after its message id.
 
-    Earlier versions of mnc compare that name with the entry's message id, and would remove an
-    object with any other name as unused.
+    The name matters because the periodic cleanup, also in earlier mnc versions, removes an object
+    whose name differs from the entry's message id. If a different payload is uploaded for the same
+    id, it can be read through its own reference, but the name still gives the first payload.
     """
     first = await payloads.store.put("82AB", b"first", key="$KV.users.a")
     assert await _listed(payloads) == {"82AB": b"first"}
@@ -520,10 +522,11 @@ async def test_a_former_owner_does_not_overwrite_the_payload_of_a_key_value_entr
 async def test_cleanup_makes_an_old_releases_payload_readable_under_its_listed_name(
     payloads, entries
 ):
-    """Version 5e662fa2 stored large payloads under names other than those in the object listing.
+    """The object store's periodic cleanup repairs the large payloads that an old mnc version wrote.
 
-    Clients therefore couldn't fetch them by the listed name. The periodic cleanup of the object
-    store repairs this by adding an alias.
+    Version 5e662fa2 listed an object under its message id but stored it under another name, so
+    clients couldn't fetch it by the listed name. The cleanup adds the listed name as an alias, and
+    removes the object once no key-value entry refers to it.
     """
     values, keys = entries
     reference = await payloads.store.put("820", b"of 5e662fa2", key=keys[0])

@@ -51,7 +51,11 @@ async def test_a_pipeline_filters_and_transforms_events(piped):
 
 
 async def test_a_filter_on_pre_images_lets_consumers_see_a_document_stop_matching(piped):
-    """A filter for `status: paid` also passes the update or delete that ends that status."""
+    """A MONGO_PIPELINE filter that also matches pre-images passes the change that ends a match.
+
+    The filter accepts `status: paid` in either `fullDocument` or `fullDocumentBeforeChange`. So
+    consumers also see a paid document being deleted, or updated to another status.
+    """
     before = {"fullDocumentBeforeChange.status": "paid"}
     images = dict.fromkeys(("full_document", "before_change"), "whenAvailable")
     mongo = piped({"$match": {"$or": [_PAID["$match"], before]}}, **images)

@@ -39,12 +39,12 @@ def _record(number):
 async def test_a_leader_that_missed_a_cleanup_of_dropped_collections_cannot_advance_discovery(
     mongo_store,
 ):
-    """A former leader can't save discovery's position after another leader's cleanup.
+    """A former leader can't save discovery's position once a new leader has run a cleanup.
 
-    A cleanup stops watching dropped collections, and stores a "release record" beside discovery's
-    position. Each save must name the latest record. A leader that missed the cleanup still
-    considers those collections watched, so it would move past the first events of a recreated one,
-    and nobody would publish them.
+    Discovery is the change stream that finds new collections. A cleanup stops watching dropped
+    collections, and stores a "release record". Each later save must pass that record as `last`. The
+    former leader believes that the dropped collections are still watched. If one were recreated,
+    its discovery would skip the first events, and nobody would publish them.
     """
     store, record = mongo_store.store(), _record(5)
     assert await store.discovery.save_position(_DISCOVERY, token(4), last=None)
@@ -78,12 +78,12 @@ async def test_the_release_record_is_cached_until_it_changes(mongo_store):
 async def test_a_cached_release_record_is_discarded_when_its_document_changes_or_is_deleted(
     mongo_store, mongo_client, database, end
 ):
-    """A cached release record isn't used after the stored one was deleted, replaced or invalidated.
+    """Loading the release record returns its current state in MongoDB, never an outdated copy.
 
-    When mnc cleans up after dropped collections, it stores this record, which lists the collections
-    that it still watches. A collection that isn't listed counts as dropped, so an outdated copy
-    would stop collections that have been discovered since. An older mnc version invalidates the
-    record by advancing discovery's position without updating the record.
+    The record lists the collections that mnc still watched at its last cleanup of dropped ones. An
+    outdated list would make collections that were discovered since look dropped, and stop them.
+    Here the record is deleted ("dropped"), replaced ("recreated"), or made invalid by an older mnc
+    version that saves discovery's position without the record ("advanced").
     """
     store, tokens = mongo_store.store(), mongo_client[database][TOKENS_COLLECTION]
 
@@ -164,12 +164,11 @@ def _markers(session, stream):
 async def test_a_dropped_collections_marker_expires_only_if_its_position_precedes_the_cleanup(
     jetstream, nats_session
 ):
-    """A dropped collection's marker gets a TTL only if its position is before that of the cleanup.
+    """A dropped collection's marker gets a TTL only if it is older than the decision to clean up.
 
-    Discovery decides at some resume token to clean up after a dropped collection. The cleanup
-    replaces the marker with a copy that expires, which also fences out the previous owner. A marker
-    at or after that token may belong to a recreated collection, which would lose its position if
-    the marker expired.
+    That decision is made at a resume token, `before`. A marker at or after that token may belong to
+    a recreated collection, and must stay. So a marker at token 2 is kept for `before` = 2, and
+    replaced by an expiring copy for `before` = 3. The copy also fences out the previous owner.
     """
     await jetstream.port.ensure()
     markers = _markers(nats_session, jetstream.name)
@@ -227,10 +226,11 @@ async def test_expiring_a_dropped_collections_marker_does_not_hide_an_event_beyo
 
 @on_fake_server_too
 async def test_a_purged_message_is_not_mistaken_for_data_loss(jetstream, nats_session):
-    """Before forgetting a dropped collection, mnc checks whether NATS has lost its last messages.
+    """`has_lost` is true for a message that NATS has lost, but not for one that was purged.
 
-    Lost events must be published again first. Events that an operator purged are not republished,
-    so they must not delay the cleanup.
+    mnc asks this before it deletes a dropped collection's checkpoint, because lost events must be
+    published again first. Purged events are not republished, and neither are events that are older
+    than the stream itself.
     """
     await jetstream.port.ensure()
     markers = _markers(nats_session, jetstream.name)
@@ -246,10 +246,11 @@ async def test_a_purged_message_is_not_mistaken_for_data_loss(jetstream, nats_se
 async def test_the_marker_that_records_the_cleanup_of_dropped_collections_never_moves_backwards(
     jetstream, nats_session
 ):
-    """Writing the positions 5, 7 and 6 to this special marker leaves it at 7.
+    """The release marker keeps the highest position written to it: after 5, 7 and 6, it is at 7.
 
-    The marker records up to which position mnc has deleted the checkpoints and markers of dropped
-    collections, so that their events aren't published again.
+    mnc deletes the checkpoints and markers of dropped collections. The release marker stays in the
+    stream and records up to which position their events were published, so that they aren't
+    published again.
     """
     await jetstream.port.ensure()
     for number in (5, 7, 6):

@@ -171,7 +171,11 @@ async def test_requests_work_for_collections_in_any_database(store, requests, da
 
 
 async def test_a_pause_lasts_until_the_collection_is_resumed(store, requests, users):
-    """Commands see the collection as paused or running only after the owner has confirmed it."""
+    """`mnc pause` and `mnc resume` each store a request, which the collection's owner confirms.
+
+    The collection counts as paused, or as running again, only after that confirmation. A confirmed
+    pause stays in the checkpoint.
+    """
     assert await requests.pause(users)
     assert await requests.pause(users)
     _, asked = await store.load_with_requests(users)
@@ -456,9 +460,9 @@ async def test_a_replaced_single_instance_cannot_overwrite_the_checkpoint_of_a_r
     """A late save by an old `mnc serve` process doesn't erase its successor's running snapshot.
 
     An overwrite would lose the snapshot's query, and make `mnc snapshot --wait` return too early.
-    Single instances have no epochs, so the save with the lower stream sequence number counts as the
-    old process's. That rule must not block the successor's own save of the completed snapshot,
-    whose number is lower if the stream was recreated meanwhile.
+    Without a cluster, both processes have epoch 0, so the late save is recognised by its lower
+    stream sequence number. The successor itself may still save a lower number, as it does when it
+    completes the snapshot after the stream was recreated.
     """
     former, owner = mongo_store.store(), mongo_store.store()
     await former.save(users, checkpoint(2, stream_seq=3, epoch=0))

@@ -222,12 +222,12 @@ async def test_a_replicated_stream_shares_its_storage_with_the_payload_bucket(
 async def test_the_payload_bucket_can_grow_while_replicas_are_being_added(
     start_own_nats, monkeypatch
 ):
-    """Raising the payload bucket's size limit while it scales to three replicas blocks no replica.
+    """The payload bucket reaches three replicas even if mnc raises its size limit while it scales.
 
-    The payload bucket is the object store for large events. mnc tries several limits until NATS
-    accepts one, but NATS creates a pending replica with the last limit requested, even a rejected
-    one. That replica's server would reserve more storage than it has, and reject all later updates.
-    So mnc must wait for the replicas first.
+    The payload bucket is the object store for large events. To grow it, mnc tries several limits
+    until NATS accepts one. NATS creates a new replica with the last limit requested, even a
+    rejected one, and that replica's server then rejects all later updates for lack of storage. So
+    mnc must wait until the replicas exist before it tries any limit.
     """
     cluster = await _start_cluster(start_own_nats)
     update = StreamApi.update

@@ -69,8 +69,9 @@ def test_setting_values_reach_the_config_map_unchanged(tmp_path):
 def test_the_charts_default_max_age_applies_only_to_new_streams(tmp_path, values, expected):
     """The Helm chart sets NATS_NEW_STREAM_MAX_AGE by default, which leaves existing streams alone.
 
-    A default NATS_STREAM_MAX_AGE would delete old events on an upgrade. The chart can't set it only
-    on the first installation, because under Argo CD every upgrade looks like one.
+    NATS_STREAM_MAX_AGE also applies to existing streams, so as a default it would delete old events
+    on an upgrade. Setting it only during `helm install` wouldn't help, because Argo CD renders
+    every upgrade as a first installation.
     """
     data = _deployed(values, tmp_path)["ConfigMap"]["data"]
     assert {name: it for name, it in data.items() if name.endswith("MAX_AGE")} == expected
