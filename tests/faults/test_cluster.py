@@ -89,12 +89,12 @@ def test_a_rolling_restart_that_adds_a_collection_captures_its_first_writes(depl
 def test_a_rolling_change_of_the_default_database_causes_no_loss_or_duplicates(
     deploy, start_own_mongod, tmp_path, before, after
 ):
-    """MONGO_DATABASE is changed and changed back, while the same collections stay watched.
+    """MONGO_DATABASE goes from `shop` to `crm` and back, and the same collections stay watched.
 
-    Raft's log omits the default database from names, so after a change, `orders` in the log would
-    mean another collection. The cluster must therefore start a new log. It can't return to the
-    original log after the change back either: the stream has since recorded newer owners, so the
-    owners in that log would be fenced out and publish nothing.
+    The Raft log records which instance owns each collection, under names that omit the default
+    database. After the change, `orders` would mean `crm.orders`, so the cluster starts a new log.
+    The change back needs a third log: the stream has recorded newer owners by then, so fencing
+    would keep the owners in the first log from publishing.
     """
     deployment = deploy(mongod=start_own_mongod(), collections=("orders", "leads"))
     deployment.settings |= {"MONGO_DATABASE": "shop", "MONGO_WATCH_COLLECTIONS": before}

@@ -66,12 +66,13 @@ def test_a_cluster_with_many_collections_survives_failovers_and_a_wiped_disk(  #
     max_payload_bytes,
     election_timeout_s,
 ):
-    """No event is lost or duplicated when the leader is killed twice and once loses its disk.
+    """No event is lost or duplicated when the Raft leader is killed twice and once loses its disk.
 
     To rejoin, the wiped instance needs the Raft snapshot, which lists so many collections that it
-    exceeds NATS' `max_payload`. The small variant has a long election timeout, because other tests
-    load the same machine. The full-size variant uses the default and reports the number of
-    elections, ideally three: one at the start and one after each kill.
+    exceeds NATS' `max_payload`.
+
+    The variant with 800 collections has a long election timeout, because other tests load the same
+    machine. The test records the number of elections, ideally three, but doesn't assert it.
     """
     names = [f"{_PREFIX}{uuid4().hex}" for _ in range(count)]
     busy, woken = names[: count // 100], names[-_WOKEN:]
@@ -135,8 +136,9 @@ def test_raft_snapshots_are_compatible_between_mnc_versions(
 ):
     """An instance with a wiped disk rejoins a cluster that runs an older or a newer version.
 
-    The instance needs the leader's Raft snapshot, which old versions such as commit 5fb6efc2 can't
-    send or receive in chunks.
+    To rejoin, the instance needs the leader's Raft snapshot. The current version sends snapshots in
+    chunks, but old versions such as commit 5fb6efc2 know only whole snapshots. The current version
+    must therefore still send and accept whole snapshots too.
     """
     released = released_version(commit)
     members, newcomer = ({}, released) if newcomer_is_older else (released, {})

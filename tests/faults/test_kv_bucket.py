@@ -262,10 +262,12 @@ def test_a_bucket_created_by_the_user_is_adopted_unless_it_has_unrelated_keys(de
 
 
 def test_a_bucket_created_by_an_older_mnc_version_keeps_working_after_an_upgrade(deploy):
-    """The new version completes a half-filled KV bucket without snapshotting any document twice.
+    """The current mnc version repairs a KV bucket that an older version left incomplete or stale.
 
-    After a change of NATS_STREAM_NAME, the old version leaves the bucket copying from the previous
-    stream. The new version repairs that too.
+    First, the older version is killed while its snapshot is filling the bucket. The current version
+    finishes the snapshot without publishing any document twice. Later, the older version runs with
+    a new NATS_STREAM_NAME, but leaves the bucket copying from the previous stream. After the next
+    upgrade, the bucket must match the collection again.
     """
     deployment = deploy(MONGO_WATCH_COLLECTIONS="users", **_SETTINGS)
     earlier = released_version(_FIRST_VERSION)

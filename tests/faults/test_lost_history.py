@@ -140,12 +140,13 @@ def test_an_unreadable_event_stops_its_collection_until_the_operator_skips_ahead
 def test_recovery_from_a_nats_restore_needs_no_oplog_from_before_the_backup(
     deploy, forgetful, start_own_nats, tmp_path, lacks_collection
 ):
-    """After NATS is restored from a backup, mnc republishes the event that came after the backup.
+    """`mnc` republishes an event lost in a NATS restore, although the oplog has since rolled over.
 
-    The restored marker points to the collection's previous event, which has left the oplog, so
-    resuming there would stop the collection. But the checkpoint records that nothing changed
-    between the two events, so mnc can safely resume just before the lost one. This also works if
-    the backup holds neither events nor a marker of that collection.
+    The backup holds the insert "old", which has left the oplog, but not the later insert "new".
+    Resuming at the restored marker, which points to "old", would stop the collection. The
+    checkpoint records that the collection was idle between the two inserts, so mnc resumes just
+    before "new" instead. With `lacks_collection`, the restored stream has neither "old" nor the
+    marker.
     """
     server = start_own_nats()
     deployment = deploy(mongod=forgetful, nats_server=server, collections=["users", "movies"])

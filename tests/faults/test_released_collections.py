@@ -74,10 +74,12 @@ def test_a_stale_leader_causes_no_duplicates_after_dropped_collections_are_clean
 def test_a_dropped_collection_keeps_its_warnings_and_accepts_commands_after_cleanup(
     deploy, tmp_path
 ):
-    """`mnc` cleans up after a dropped collection that matched a glob by deleting its checkpoint.
+    """Deleting a dropped collection's checkpoint hides no warning and breaks no command.
 
-    `mnc status` must still warn about the collection's dead letter and its unpublished drop event.
-    Commands such as `mnc pause` still accept the name, so scripts keep working.
+    mnc deletes the checkpoint because the collection was watched only through a glob. `mnc status`
+    must still warn that the collection has a dead letter, and that consumers weren't told of the
+    drop, which MONGO_WATCH_OPERATIONS excludes. Commands such as `mnc pause` still accept the
+    collection's name, so scripts keep working.
     """
     deployment = deploy(
         collections=["tenant_1"],

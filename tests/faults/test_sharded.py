@@ -75,11 +75,11 @@ def test_capture_through_a_mongos_resumes_after_a_connector_restart(cluster, dep
 
 
 def test_new_collections_in_a_sharded_cluster_are_captured_promptly(cluster, deploy):
-    """Four new collections match the watched glob, and their first events must arrive quickly.
+    """The first events of four new collections that match the watched glob arrive within 20 s.
 
-    Every shard reports an event about a whole collection, such as a new index, so mnc searches the
-    oplog to publish only the first report. If mnc also ran that search for the events by which it
-    discovers collections, each new collection would take 10 s to start.
+    Every shard reports DDL events such as `createIndexes`, so mnc searches the oplog to remove the
+    duplicates. mnc must skip that search for the DDL events that it reads only to discover new
+    collections, or each new collection would take 10 s to start.
     """
     deployment = deploy(mongod=cluster, collections=("orders_*",))
     deployment.start_ready()
@@ -204,11 +204,12 @@ async def test_an_open_change_stream_delivers_all_pending_updates_of_a_removed_s
 async def test_a_bulk_lookup_that_fails_while_a_shard_is_removed_skips_no_event(
     own_cluster, deploy
 ):
-    """In a bulk lookup, mnc itself queries the full documents for many update events at once.
+    """After a failed bulk lookup, mnc reopens the change stream only if no shard has been removed.
 
-    If that query fails, mnc reopens the change stream, but before MongoDB 8.0 a new change stream
-    silently omits a removed shard. So mnc continues while the shard is still draining, and raises
-    PositionLostError once the shard is gone.
+    A bulk lookup is mnc's own query for the full documents of many update events. The test makes it
+    fail twice. While the shard is still draining, mnc reopens the change stream and continues
+    without a gap. Once the shard is gone, mnc raises PositionLostError, because before MongoDB 8.0
+    a new change stream would silently omit that shard's events.
     """
     db = deploy(mongod=own_cluster).db
     own_cluster.shard_collection(f"{db.name}.users", key="_id", split=0)

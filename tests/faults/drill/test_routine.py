@@ -109,7 +109,8 @@ def test_a_short_pause_and_a_running_snapshot_fire_no_alert(scene):
 def test_normal_expiry_of_messages_fires_no_alert(scene):
     """Events and position markers that expire from the stream are not reported as data loss.
 
-    A purge simulates that they also expire while mnc is stopped.
+    Messages first expire while mnc runs. The test then stops mnc, purges the stream as if all
+    remaining messages had expired, and starts mnc again.
     """
     scene.deploy(collections=("users", "movies"), NATS_STREAM_MAX_AGE="3s").start()
     scene.db.movies.insert_one({})

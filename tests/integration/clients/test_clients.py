@@ -306,7 +306,8 @@ def test_an_idle_reader_waits_with_one_long_pull_and_still_receives_the_next_eve
 ):
     """With `idle_pull_s`, the Python client sends one long pull request instead of polling.
 
-    Otherwise a Postgres sink with hundreds of idle tables would poll NATS for each every second.
+    Otherwise a Postgres sink with hundreds of idle tables would send NATS one request per table
+    every second.
     """
     monkeypatch.setattr("mnc_client.QUIET_S", 3600)
     url = start_own_nats().url

@@ -203,12 +203,14 @@ def test_an_update_without_its_document_is_an_error(payload, headers, unlinked, 
 def test_an_update_without_a_post_image_is_not_reported_as_a_delete(
     start_own_nats, deploy, consume
 ):
-    """With MONGO_FULL_DOCUMENT=whenAvailable, an update can lack a document that still exists.
+    """The client libraries raise an error for an update whose post-image is unavailable.
 
-    Treating that update as a delete would remove the document downstream. So the client libraries
-    raise an error, whether they read the whole collection or one partition of its subjects. The
-    clients know only mnc's current settings: once the setting is back to `updateLookup`, a new
-    client delivers the same update with the action `none` (nothing to apply).
+    With MONGO_FULL_DOCUMENT=whenAvailable, such an update has no document although the document
+    still exists, so reporting a delete would be wrong. Clients of the whole collection and of a
+    single partition both fail.
+
+    mnc then restarts with `updateLookup`. Clients see only mnc's current setting, so a new client
+    delivers the same update without an error, with the action `none` (nothing to apply).
     """
     subjects = "{stream}.{collection}.{partition:2}.{operation}.{id}"
     stream = LinkedStream(start_own_nats, deploy, NATS_SUBJECT=subjects)
@@ -242,11 +244,12 @@ def test_an_update_without_a_post_image_is_not_reported_as_a_delete(
 def test_an_update_without_a_document_is_not_reported_as_a_delete_in_any_payload_format(
     settings, start_own_nats, deploy, consume
 ):
-    """Each NATS_PAYLOAD format represents an update's missing full document differently.
+    """An update without a full document gets the action `unreadable` or `none`, never `delete`.
 
-    The client libraries read mnc's settings from the marker. If the settings explain the missing
-    document, the clients label the update `unreadable`. Once the marker is purged, they can't know
-    the cause, and label it `none` (nothing to apply).
+    The client libraries learn from the collection's marker that mnc's settings leave the document
+    out, and report `unreadable`. Once the marker is purged, the cause is unknown, and they report
+    `none` (nothing to apply). The test covers three NATS_PAYLOAD formats, because each represents
+    the missing document differently.
     """
     stream = LinkedStream(start_own_nats, deploy, **settings)
     stream.insert([1])
@@ -365,10 +368,12 @@ def _wait_for_event(stream, name):
 def test_a_consumer_of_one_partition_gets_collection_wide_events_only_if_it_opts_in(
     partitioned, consume
 ):
-    """A partition is a subset of a collection's documents, with its own subjects.
+    """A partition's consumer gets drops, renames and snapshot boundaries only on request.
 
-    Drops, renames and the start and end of a snapshot make a consumer delete rows. They need the
-    `collectionEvents` option, because consumers that share a table could erase each other's rows.
+    A partition is a subset of a collection's documents, with its own subjects. These events make a
+    consumer delete rows, which in a shared table could be another partition's rows, so they need
+    `collectionEvents=True`. If the option is unset, the client logs a warning. An explicit `False`
+    silences the warning.
     """
     partitioned.insert([1, 4])
     assert partitioned.deployment.run("snapshot", "users", "--wait").returncode == 0
@@ -389,11 +394,11 @@ def test_a_consumer_of_one_partition_gets_collection_wide_events_only_if_it_opts
 def test_a_saved_position_stays_valid_when_the_collection_events_option_is_toggled(
     partitioned, consume
 ):
-    """With `collectionEvents`, a client that reads part of a collection also gets its drops.
+    """A client can resume from its saved position after `collectionEvents` is turned off or on.
 
-    A client saves its offset at a drop event, and restarts without the option. Its subject filter
-    now hides that event, which the client must not mistake for a purge. The reverse switch works
-    too.
+    The option adds drops and renames to what a client of one partition receives. Here a client
+    saves its position at a drop event, and restarts without the option, so the event is hidden. The
+    client must not mistake that for a purge, but must still report a real purge.
     """
     follow = partial(consume, partitioned.nats, collection="users", subject="cs.users.1.>")
     with_events = partial(follow, user="admin", collectionEvents=True)
@@ -411,9 +416,10 @@ def test_a_saved_position_stays_valid_when_the_collection_events_option_is_toggl
 
 
 def test_a_collection_name_may_be_qualified_with_the_default_database(linked, consume):
-    """Clients accept `database.users`, as the settings and the web UI do.
+    """If mnc's default database is `shop`, the client libraries accept `shop.users` for `users`.
 
-    A name that matches no collection causes a warning.
+    The qualified name also works in a stream without markers. `other.users`, which matches no
+    collection, yields a warning and no changes.
     """
     linked.insert([1])
     name = f"{linked.deployment.database}.users"
@@ -587,7 +593,8 @@ def test_clients_and_mnc_tail_work_in_a_nats_account_that_requires_three_replica
 ):
     """A hosted NATS account may allow only resources with three replicas (the R3 tier).
 
-    The JetStream consumers that the client libraries and `mnc tail` create default to one replica.
+    Such an account rejects the single-replica JetStream consumers that the client libraries and
+    `mnc tail` normally create, so they must retry with three replicas.
     """
     operator, creds = Operator(), tmp_path / "user.creds"
     creds.write_text(operator.creds())
@@ -945,11 +952,11 @@ def test_superseded_versions_in_a_compacted_stream_are_not_reported_as_lost(link
 def test_discarding_a_dead_letter_that_was_already_read_is_not_reported_as_a_loss(
     unlinked, consume
 ):
-    """A client that reads dead letters continues after all that it has read were purged.
+    """A client reads a dead letter, all dead letters are purged, and the client gets the next one.
 
-    For events, the client libraries would report a loss, because the purge may have removed unread
-    ones too. For dead letters, that would be a false alarm, because operators routinely discard
-    them.
+    After such a purge of events, the client libraries would report a loss, because unread events
+    may be gone too. Operators routinely discard dead letters, so here the report would be a false
+    alarm. The test covers both a running client and one that resumes from a saved position.
     """
     unlinked.limit(subjects=["cs.>", "cs_position.*", "cs_deadletter.*"])
     publish_message(unlinked.nats.url, "cs_deadletter.users")
@@ -1075,10 +1082,11 @@ def test_large_payloads_are_read_with_the_permissions_of_version_1_0(
 def test_large_payloads_are_read_with_version_1_0_permissions_under_a_consumer_limit(
     start_own_nats, deploy, consume
 ):
-    """The client libraries fetch oversized events from the object store with temporary consumers.
+    """Four oversized events all arrive although the object store allows only three consumers.
 
-    A NATS user set up for client version 1.0 can neither pull from these consumers nor delete them.
-    All payloads must still arrive when the object store allows only three consumers.
+    A NATS user set up for client version 1.0 can read each payload only through a new push
+    consumer, and may not delete that consumer. The client libraries must let the server remove the
+    used consumers. A user who also lacks the permission for flow control gets an error.
     """
     events = [it for it in manual_permissions()["publish"] if "OBJ_" not in it]
     listed = events + OLD_PAYLOAD_PERMISSIONS

@@ -206,11 +206,11 @@ def _read_at_once(url, references):
 def test_payloads_can_be_read_concurrently_with_the_permissions_of_version_1_0(
     bucket_url, monkeypatch
 ):
-    """If NATS denies its request for a large payload, the Python client uses an older method.
+    """Concurrent reads of large payloads all succeed for a NATS user set up for client 1.0.
 
-    That happens with NATS users set up for client version 1.0. nats-py remembers only a
-    connection's last permission error, yet each concurrent read must notice the denial, or it would
-    hang.
+    NATS denies that user the Python client's usual request, so each read must notice the denial and
+    fall back to the method of version 1.0. nats-py remembers only a connection's last permission
+    error, and a read that missed its own denial would hang.
     """
     monkeypatch.setattr("mnc_client.outage._TIMEOUTS_S", [3600])  # a missed denial would hang
     payloads = [b"%d" % number for number in range(12)]

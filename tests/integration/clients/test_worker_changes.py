@@ -61,11 +61,12 @@ def test_a_worker_handles_several_collections_including_new_ones_that_match_its_
 def test_a_worker_with_a_list_of_collections_names_the_remedy_after_their_subjects_change(
     start_own_nats, deploy, serve
 ):
-    """NATS_SUBJECT moves `{collection}`, so the worker's subject filters match no new event.
+    """A worker for several collections exits and suggests a command when NATS_SUBJECT changes.
 
-    `mnc workers repartition` rejects a worker with several collections. The error therefore names
-    `mnc workers remove`. That command counts the unhandled changes with the old subjects, because
-    the worker then only reads the new ones.
+    The worker's subject filters match no new event. Its error suggests `mnc workers remove`,
+    because `mnc workers repartition` supports only workers with one collection. The removal reports
+    the one change left unhandled under the old subjects. Started again, the worker gets only the
+    change published under the new subjects.
     """
     users = {"worker": worker_permissions(has_several_collections=True)}
     stream = LinkedStream(start_own_nats, deploy, users)

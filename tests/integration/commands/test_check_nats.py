@@ -71,7 +71,11 @@ def test_check_reports_a_subject_transform_and_fails_if_it_applies_to_markers(
 
 
 def test_check_fails_if_the_stream_rejects_a_second_message_on_a_subject(settings, nats_server):
-    """The collection would stop at a document's second update. The suggested fix must work."""
+    """With `discard_new_per_subject` and one message per subject, a stream would stall mnc.
+
+    Two updates of a document have the same subject, so NATS would reject the second. The check
+    passes once the stream is edited as `mnc check` suggests.
+    """
     url, stream = nats_server.url, settings["NATS_STREAM_NAME"]
     limits = {"discard": "new", "discard_new_per_subject": True, "max_msgs_per_subject": 1}
     made = create_stream(url, stream, subjects=[f"{stream}.>"], max_bytes=2**30, **limits)
@@ -171,9 +175,15 @@ def test_check_fails_if_the_account_requires_a_stream_size_limit_and_none_is_set
 def test_check_reports_stream_setting_changes_that_nats_would_reject(settings, start_own_nats):
     """`mnc check` predicts whether `mnc serve` could apply new settings to the existing stream.
 
-    The rejected cases are a size limit above the account's 10 MiB, no size limit although the
-    account requires one, three replicas on one server, and a maximum age that the NATS user may not
-    set. Exactly 10 MiB passes, although the stream and its object store already reserve 4 MiB each.
+    Four changes must be reported as problems:
+
+    - a size limit of 11 MiB, above the account's quota of 10 MiB;
+    - no size limit, although the account requires one;
+    - three replicas on a single server;
+    - a new maximum age, if the NATS user may not update the stream.
+
+    A limit of exactly 10 MiB passes, although the stream and its object store already reserve 4 MiB
+    each.
     """
     server = start_own_nats(
         extra_config="""accounts: {A: {jetstream: {max_file: 10MB, max_bytes_required: true}

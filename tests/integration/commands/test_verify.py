@@ -26,7 +26,11 @@ def _lose(deployment, subject):
 def test_verify_reports_missing_extra_and_changed_documents_after_messages_are_lost(
     deploy, tmp_path
 ):
-    """Concurrent writes cause no false differences, and a killed run resumes where it stopped."""
+    """Removing an insert, a delete and an update from the stream causes one difference each.
+
+    Concurrent writes must cause no false differences. The test also kills `mnc verify` midway, and
+    the next run continues where the killed run stopped.
+    """
     deployment = deploy(collections=("users",))
     connector = deployment.start_ready()
     users, state = deployment.db["users"], tmp_path / "state"
@@ -207,11 +211,11 @@ def test_documents_whose_events_have_expired_are_reported_as_unknown_instead_of_
 def test_a_missing_document_is_reported_if_the_streams_size_limit_has_evicted_nothing(
     deploy, tmp_path
 ):
-    """`mnc verify` reports a document without events as "unknown" if they may have been evicted.
+    """`mnc verify` reports a document without events as "missing" if no event was ever evicted.
 
-    This stream has a size limit but never reached it, so such a document is reported as "missing".
-    The test also checks that a delete event is still recognized after its oversized payload has
-    been purged from the object store.
+    The stream has a size limit but never reached it, so eviction can't explain the absence and
+    "unknown" would be wrong. The test also purges the object store. An updated document whose
+    payload is gone counts as "unknown", but a delete is recognized even without its payload.
     """
     deployment = deploy(
         collections=("users",),

@@ -100,12 +100,12 @@ def test_mnc_suggests_a_rewind_for_collections_created_during_a_move_to_a_new_st
 def test_mnc_suggests_a_rewind_if_a_position_in_the_old_stream_may_have_been_deleted(
     deploy, start_own_nats
 ):
-    """`mnc` restarts with a new stream and checkpoint collection, and has no position for `users`.
+    """`mnc` warns if it can't tell whether a collection is new or has lost its position.
 
-    mnc looks for a marker in the old stream, and finds none, which normally means that `users` was
-    never watched. But the old stream also records that mnc deleted the marker of some dropped
-    collection, which could have been `users`. So starting from now may skip changes, and mnc logs a
-    warning with an `mnc rewind` command. That command publishes the skipped insert.
+    mnc restarts with a new stream and checkpoint collection, and finds no marker of `users` in the
+    old stream. Normally that means that `users` was never watched. But the old stream records that
+    mnc once deleted a dropped collection's marker, which could have been the marker of `users`. So
+    mnc starts from now and suggests an `mnc rewind` command, which publishes the skipped insert.
     """
     deployment = deploy(collections=["u*"], nats_server=start_own_nats(), make_stream=False)
     deployment.db.uploads.insert_one({})

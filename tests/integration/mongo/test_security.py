@@ -130,10 +130,11 @@ async def test_each_kind_of_login_can_open_a_change_stream_and_store_a_checkpoin
 
 @pytest.mark.sample
 async def test_minimal_privileges_suffice_to_look_up_updated_documents_in_bulk(secured):
-    """`mnc` fetches the full documents for many update events with one `$in` query on their ids.
+    """A MongoDB user with minimal privileges gets bulk lookups, except on clustered collections.
 
-    On a clustered collection, that query would be a full scan, so mnc must not send it. mnc has to
-    recognize such a collection even without the `listCollections` privilege.
+    In a bulk lookup, mnc fetches the full documents for many update events with one `$in` query. On
+    a clustered collection, that query would be a full scan, so mnc leaves the lookup to MongoDB.
+    mnc must recognize such a collection without the `listCollections` privilege.
     """
     uri = secured.uri_of("minimal")
     with MongoClient(secured.root_uri) as client:

@@ -170,9 +170,10 @@ async def test_reading_a_large_stream_works_without_the_permission_to_get_single
 
 
 async def test_reading_a_large_message_does_not_disconnect_a_leaf_node(nursery, start_own_nats):
-    """`STREAM.MSG.GET` would return the message in base64, which exceeds `max_payload`.
+    """`StreamFollower`, the reader behind `mnc tail`, reads a 900 kB message through a leaf node.
 
-    The oversized reply would cut off all clients of the leaf node.
+    The follower must not fetch the message with `STREAM.MSG.GET`. That reply is in base64 and would
+    exceed `max_payload`, which disconnects the leaf node from its hub.
     """
     leaf, filters = LeafNode(start_own_nats), ["cs.rare.*.*"]
     _fill(leaf.hub.url, "cs", random.Random(0))
