@@ -92,6 +92,8 @@ def test_forget_and_snapshot_accept_globs_and_a_snapshot_by_glob_skips_an_outbox
     assert deployment.run("forget", "t_*", "-y").stdout == "t_1: forgotten\nt_2: forgotten\n"
     assert deployment.run("forget", "x*", "-y").returncode == 2
     assert deployment.run("forget", "t_*", "!t_2", "-y").stdout == "t_1: forgotten\n"
+    selective = deployment.run("snapshot", "out*", "--where", '{"tenant": 5}')
+    assert (selective.returncode, "outbox is left out" in selective.stderr) == (1, True)
     assert deployment.run("snapshot", "*.*").stdout == "t_1: requested\nt_2: requested\n"
     named = deployment.run("snapshot", "outbox")
     assert (named.stdout, "like an outbox" in named.stderr) == ("outbox: requested\n", True)
