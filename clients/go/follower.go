@@ -249,7 +249,7 @@ func (r *reader) round(ctx context.Context) (_ batch, err error) {
 		}
 		if err == nil && r.mayLackDrops {
 			if r.mayLackDrops = false; messages[0].header("Mnc-Id") != "" { // custom subjects
-				r.warnOfDrops("no readable marker names the partitions")
+				r.warnOfDrops("no position marker that this client can read lists the partitions")
 			}
 		}
 	}
@@ -347,16 +347,17 @@ func (r *reader) addDrops() bool {
 		r.drops = p.drops()
 	} else {
 		slog.Warn(fmt.Sprintf("mnc: the follower of the partition %s misses drops, renames and snapshot boundaries, "+
-			"so it may keep removed documents: set CollectionEvents to new(true) and apply them only to this "+
-			"partition's documents, or to new(false) to go without; see docs/clients.md#follow-one-partition", r.subject))
+			"so it may keep removed documents: set CollectionEvents to new(true) and apply those events only to this "+
+			"partition's documents, or set it to new(false) to silence this warning; "+
+			"see docs/clients.md#follow-one-partition", r.subject))
 	}
 	return r.drops != ""
 }
 
 func (r *reader) warnOfDrops(reason string) {
 	r.mayLackDrops, r.drops = false, ""
-	slog.Warn(fmt.Sprintf("mnc: if the filter %s selects a partition, it misses drops and snapshot boundaries: %s",
-		r.subject, reason))
+	slog.Warn(fmt.Sprintf("mnc: if the filter %s selects a partition, the follower misses drops and snapshot "+
+		"boundaries, so it may keep removed documents: %s", r.subject, reason))
 }
 
 // judge returns the audit's verdict once it has all facts.
@@ -438,7 +439,7 @@ func (r *reader) describe(ctx context.Context) (*link, error) {
 // checkFilter starts again if the marker names another filter.
 func (r *reader) checkFilter() error {
 	if r.addDrops() {
-		return unavailable("mnc has announced the partitions")
+		return unavailable("the collection turns out to be partitioned; resubscribing to include its drops")
 	}
 	if !r.followsMarker || r.publication == nil || r.publication.subject == r.subject {
 		return nil
@@ -451,7 +452,7 @@ func (r *reader) checkFilter() error {
 	if start.anchor == unknownAnchor {
 		start.seq = start.floor
 	}
-	return unavailable("mnc has announced the collection's subjects")
+	return unavailable("the collection's subjects differ from the assumed ones; resubscribing")
 }
 
 // hasRead says whether an event may have been delivered. A start from now has no anchor.

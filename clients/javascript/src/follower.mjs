@@ -147,7 +147,7 @@ export class Reader {
       this.#checkFilter(audit);
       const isCustom = messages[0].headers?.has("Mnc-Id");
       if (this.mayLackDrops && isCustom) {
-        this.#warnOfDrops("no readable marker names the partitions");
+        this.#warnOfDrops("no position marker that this client can read lists the partitions");
       }
       this.mayLackDrops = false;
     }
@@ -203,8 +203,8 @@ export class Reader {
       warn(
         `the follower of the partition ${this.subject} misses drops, renames and snapshot ` +
           "boundaries, so it may keep removed documents: set collectionEvents to true and apply " +
-          "them only to this partition's documents, or to false to go without; see " +
-          "docs/clients.md#follow-one-partition",
+          "those events only to this partition's documents, or set it to false to silence this " +
+          "warning; see docs/clients.md#follow-one-partition",
       );
     }
     return !!this.#drops;
@@ -214,8 +214,8 @@ export class Reader {
   #warnOfDrops(reason) {
     [this.mayLackDrops, this.#drops] = [false, ""];
     warn(
-      `if the filter ${this.subject} selects a partition, it misses drops and snapshot ` +
-        `boundaries: ${reason}`,
+      `if the filter ${this.subject} selects a partition, the follower misses drops and ` +
+        `snapshot boundaries, so it may keep removed documents: ${reason}`,
     );
   }
 
@@ -321,14 +321,19 @@ export class Reader {
    * @param {Audit} audit
    */
   #checkFilter(audit) {
-    if (this.#addDrops()) throw new UnavailableError("mnc has announced the partitions");
+    if (this.#addDrops())
+      throw new UnavailableError(
+        "the collection turns out to be partitioned; resubscribing to include its drops",
+      );
     const subject = this.#publication?.subject ?? this.subject;
     if (!this.followsMarker || subject === this.subject) return;
     if (this.#hasRead(audit)) throw this.#lost(audit, "NATS_SUBJECT has changed");
     const { anchor, floor } = audit.position;
     this.start = { ...audit.position, seq: anchor === null ? floor : 0 };
     this.#audit = null;
-    throw new UnavailableError("mnc has announced the collection's subjects");
+    throw new UnavailableError(
+      "the collection's subjects differ from the assumed ones; resubscribing",
+    );
   }
 
   /**

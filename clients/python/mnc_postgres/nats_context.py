@@ -67,7 +67,11 @@ def _read_fields(environment: Mapping[str, str]) -> dict[str, str]:
     fields = {key: str(value) for key, value in found if value}
     for key, value in fields.items():
         if _UNSUPPORTED.match(f"{key}={value}"):
-            raise LoginError(f"NATS_CONTEXT: the sink can't use the value of {key!r} in {path}")
+            raise LoginError(
+                f"NATS_CONTEXT: the sink can't use the value of {key!r} in {path}, which is an "
+                "unsupported option or refers to a secret store; save a context without it, or "
+                "use the other NATS_ variables instead of NATS_CONTEXT"
+            )
     return fields
 
 

@@ -147,7 +147,8 @@ class DiscoveryState:
             if await self.store_record(self.known, last=None):
                 return
         raise CheckpointUnavailableError(
-            "another instance has updated the record of dropped collections at the same time"
+            "the position of collection discovery wasn't saved, because another instance has "
+            "updated the record of dropped collections at the same time; mnc tries again"
         )
 
     async def store_record(

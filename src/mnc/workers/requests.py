@@ -41,7 +41,8 @@ async def skip(api: StreamApi, consumer: ListedConsumer, stream_seq: int) -> Non
             return
         await trio.sleep(1)
     raise NatsRefusedError(
-        f"{consumer.name} has not moved past message {stream_seq}",
+        f"NATS confirmed the request to skip message {stream_seq}, but {consumer.name} has not "
+        "moved past that message",
         remedy="check the worker again with `mnc workers show`",
     )
 
@@ -79,7 +80,8 @@ async def replace(
             except NatsError as error:
                 how = "a worker's `start_sequence`" if is_worker(old[0]) else "its start sequence"
                 raise NatsRefusedError(
-                    f"the consumer {config['name']} could not be created again: {error.message}",
+                    f"the consumer {config['name']} was deleted to change its position, but could "
+                    f"not be created again: {error.message}",
                     remedy=f"repeat the command; if {name} no longer exists, create it with "
                     f"{config['opt_start_seq']} as {how}",
                 ) from error

@@ -316,8 +316,8 @@ class JetStreamPayloadStore:
             await self._of_bucket.query("STREAM.UPDATE", config.with_fields(max_age=0).fields)
         except NatsRefusedError as error:
             raise NatsRefusedError(
-                f"large documents of key-value buckets expire after the max_age of the bucket "
-                f"{self._bucket.name}: {error.message}",
+                f"mnc can't remove the max_age of the object store {self._bucket.name}, so large "
+                f"documents expire while key-value buckets still refer to them: {error.message}",
                 remedy=f"run: nats stream edit {shell_word(self._bucket.stream)} --max-age=0s",
                 code=error.code,
             ) from error

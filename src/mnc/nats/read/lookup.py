@@ -317,7 +317,10 @@ class MessageLookup:
         """Ask the stream's leader for whole messages."""
         is_remote = self.api.session.is_remote
         if is_remote and self._is_optional:
-            raise NatsRefusedError(f"mnc can't create a consumer of stream {self.api.stream}")
+            raise NatsRefusedError(
+                f"mnc can't create a consumer of stream {self.api.stream}, and skips an optional "
+                "read, because reading without a consumer might disconnect a leaf node"
+            )
         try:
             answers = await self.api.messages([query.request for query in queries])
         except NatsUnavailableError as error:
@@ -429,6 +432,9 @@ class MessageLookup:
         request = {"batch": 1, "no_wait": True}
         (answer,) = await pull(self.api.session, self.api.stream, consumer, request)
         if not answer.reply:  # a status: the message or the consumer was removed meanwhile
-            raise NatsUnavailableError(f"stream {self.api.stream} changed while it was read")
+            raise NatsUnavailableError(
+                f"a message or mnc's temporary consumer was removed from stream {self.api.stream} "
+                "while mnc was reading the message"
+            )
         message, _ = delivered_message(answer)
         return message
