@@ -243,7 +243,10 @@ async def test_a_lane_does_not_start_if_writing_its_first_checkpoint_fails(fault
         await world.acquire()
     stored = world.checkpoints.saved().get(NAMESPACE)
     world.source.write("users")
-    assert stored is None or (await world.acquire()).position == stored.position
+    if isinstance(fault, Unacknowledged):
+        assert (await world.acquire()).position == stored.position
+    else:
+        assert stored is None
 
 
 async def _forgotten(*, epoch=0):

@@ -50,16 +50,20 @@ async def ask(probes, nursery, monkeypatch):
     [(answer_up, 200, b"UP"), (raise_down, 503, b"DOWN"), (trio.sleep_forever, 503, b"DOWN")],
     ids=["answers", "refuses", "hangs"],
 )
-async def test_the_health_endpoint_reports_which_server_is_down(probes, ask, check, status, state):
-    """`/health` returns 503 and `"mongo":"DOWN"` if the MongoDB check fails or hangs.
+@pytest.mark.parametrize("server", ["mongo", "nats"])
+async def test_the_health_endpoint_reports_which_server_is_down(
+    probes, ask, *, server, check, status, state
+):
+    """`/health` returns 503, and `"DOWN"` for the server whose check fails or hangs.
 
     The body is compared byte for byte, because it must match that of the connector that mnc
     replaces.
     """
-    probes.checks["mongo"] = check
+    probes.checks[server] = check
     answer = await ask("/health")
     assert answer.status_code == status
-    assert answer.content == b'{"nats":"UP","mongo":"%b"}' % state
+    states = (state, b"UP") if server == "nats" else (b"UP", state)
+    assert answer.content == b'{"nats":"%b","mongo":"%b"}' % states
     assert answer.headers["content-type"] == "application/json"
 
 

@@ -301,7 +301,7 @@ _UNTRUSTED = f"{_TLS}[SSL: CERTIFICATE_VERIFY_FAILED] certificate verify failed:
         ("The resolution lifetime expired after 3.1 seconds", "DNS doesn't answer", "name servers"),
         ("All nameservers failed to answer the query", "DNS doesn't answer", "name servers"),
         ("Server at db:27017 reports wire version 6, but this version", "too old", "6.0"),
-        ("No servers found yet", "no MongoDB server", ""),
+        ("No servers found yet", "no MongoDB server", "check the address"),
     ],
 )
 def test_each_cause_of_a_connection_failure_has_its_own_message_and_suggested_fix(
