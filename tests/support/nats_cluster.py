@@ -25,6 +25,9 @@ cluster: {{
 }}
 """
 
+_UNAVAILABLE = 10008
+"""JetStream's error code while the cluster has no metadata leader."""
+
 
 class NatsCluster:
     """Three nodes that keep their names, ports and data. Requests go to the running ones."""
@@ -120,9 +123,7 @@ class NatsCluster:
 
     def move(self, stream, *, to):
         """Place a stream with one replica on the node of this name, and wait until it is there."""
-        config = self._ask(f"STREAM.INFO.{stream}")["config"]
-        answer = self._ask(f"STREAM.UPDATE.{stream}", {**config, "placement": {"tags": [to]}})
-        assert "error" not in answer, answer
+        self._update(stream, placement={"tags": [to]})
 
         def has_moved():
             info = self._cluster_info(stream)
@@ -131,9 +132,7 @@ class NatsCluster:
         wait_until(has_moved, timeout_s=_START_S, what=f"{stream} to move to {to}")
 
     def scale(self, stream, *, replicas):
-        config = self._ask(f"STREAM.INFO.{stream}")["config"]
-        answer = self._ask(f"STREAM.UPDATE.{stream}", {**config, "num_replicas": replicas})
-        assert "error" not in answer, answer
+        self._update(stream, num_replicas=replicas)
 
         def has_scaled():
             info = self._cluster_info(stream)
@@ -208,6 +207,21 @@ class NatsCluster:
         if len(replicas) != len(NODES) - 1:
             return None
         return [each["name"] for each in replicas if not each["current"]]
+
+    def _update(self, stream, **changes):
+        """Change a stream's configuration, once the cluster has a metadata leader.
+
+        After a restart, a stream can have a leader and store events seconds before that.
+        """
+
+        def is_accepted():
+            if not (config := self._ask(f"STREAM.INFO.{stream}").get("config")):
+                return False
+            answer = self._ask(f"STREAM.UPDATE.{stream}", config | changes)
+            assert "error" not in answer or answer["error"]["err_code"] == _UNAVAILABLE, answer
+            return "config" in answer
+
+        wait_until(is_accepted, timeout_s=_START_S, what=f"NATS to accept {changes}")
 
     def _cluster_info(self, stream):
         return self._ask(f"STREAM.INFO.{stream}").get("cluster", {})
