@@ -406,11 +406,12 @@ async def test_the_checkpoint_does_not_skip_an_event_that_arrives_during_a_marke
 
 @virtual_time
 async def test_a_lane_writes_its_marker_while_its_first_events_are_held_back_for_batching():
-    """A new lane writes its marker when its first events arrive, before it may publish them.
+    """A new lane writes its marker when its first events arrive, without waiting for a batch.
 
-    In a backlog, events are held back to form larger batches. The first marker write must not wait
-    too: to check its fence, nats-server searches all messages stored since the lane started, and
-    other collections keep adding to those. A lane without events writes no marker.
+    In a backlog, events are held back to form larger batches. Holding back the first marker too
+    would be slow: that write requires that the collection has no newer message, which nats-server
+    checks by searching all messages stored since the lane started, and other collections keep
+    adding to those. A lane without events writes no marker.
     """
     world = await make_world()
     lane = world.lane()
