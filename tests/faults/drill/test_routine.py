@@ -146,8 +146,9 @@ def test_a_new_worker_that_starts_with_almost_expired_events_fires_no_alert(scen
     stop = scene.repeat(lambda: scene.db.users.insert_one({}), every_s=0.5)
     scene.instance.run_for(36)
     # To count as catching up, the worker has to gain a second between two looks, which are a second
-    # apart here. So it needs over twice the rate of the writes, even if its round trips are slow.
-    with RunningWorker(scene.deployment, handler_s=0.12) as worker, _without_alerts(scene):
+    # apart here. It handles three seconds' writes at once, so that its round trips hardly matter.
+    catching_up = RunningWorker(scene.deployment, concurrency=6, handler_s=0.7)
+    with catching_up as worker, _without_alerts(scene):
         scene.db.users.insert_one({"_id": "last"})
         worker.wait_for(["last"])
         stop()
