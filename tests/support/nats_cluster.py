@@ -1,6 +1,7 @@
 """A cluster of three nats-servers with a replicated stream."""
 
 import shutil
+import time
 
 from tests.injection.processes import freeze, thaw
 from tests.support.deployment import DUPLICATE_WINDOW_S
@@ -25,6 +26,10 @@ cluster: {{
 }}
 """
 
+_JOIN_S = 5.0
+"""The metadata leader normally knows all nodes within two seconds of their start."""
+
+_NO_SUITABLE_PEERS = 10005
 _UNAVAILABLE = 10008
 """JetStream's error code while the cluster has no metadata leader."""
 
@@ -186,14 +191,24 @@ class NatsCluster:
     # --- what is asked ----------------------------------------------------------------------------
 
     def _wait_serving(self):
-        """Wait until JetStream has a leader and knows all nodes, so that it places replicas."""
+        """Wait until JetStream has a leader and knows all nodes, so that it places replicas.
+
+        If two nodes of nats-server 2.10 stand in the first election, the winner may leave the loser
+        out of the metadata group for good. That node joins the group when it is restarted.
+        """
+        began_s = time.monotonic()
+        may_restart = any(str(it).startswith("2.10.") for it in self._versions.values())
 
         def is_serving():
-            try:
-                create_stream(self.url, "probe", duplicate_window_s=1, replicas=len(NODES))
-            except (AssertionError, OSError):
-                return False
-            return bool(self._ask("STREAM.DELETE.probe").get("success"))
+            nonlocal may_restart
+            answer = self._ask("STREAM.CREATE.probe", {"name": "probe", "num_replicas": len(NODES)})
+            lacks_node = answer.get("error", {}).get("err_code") == _NO_SUITABLE_PEERS
+            if may_restart and lacks_node and time.monotonic() - began_s > _JOIN_S:
+                may_restart = False
+                for name in NODES:
+                    self.stop(name)
+                    self.come_back(name)
+            return "config" in answer and self._ask("STREAM.DELETE.probe").get("success")
 
         wait_until(is_serving, timeout_s=_START_S, what="the cluster to be there")
 
