@@ -76,12 +76,14 @@ def test_a_document_of_almost_16_mib_is_delivered_through_the_object_store(deplo
 @pytest.mark.sample
 @pytest.mark.parametrize(("seed", "rounds"), [(1, 2), pytest.param(2, 40, marks=SOAK)])
 def test_crashes_while_large_payloads_are_uploaded_cause_no_loss_or_duplicates(
-    deploy, start_own_nats, seed, rounds
+    deploy, start_own_mongod, start_own_nats, seed, rounds
 ):
     """NATS and mnc are killed in turn, and every payload in the object store is still intact."""
     rng = random.Random(seed)
     server = start_own_nats()
-    deployment = deploy(nats_server=server, NATS_ACK_TIMEOUT_S="2")
+    # The oracle reads the oplog at the end. A round writes up to 24 MB; the shared one holds 512.
+    mongod = start_own_mongod(oplog_size_mb=2048) if rounds > 10 else None
+    deployment = deploy(mongod=mongod, nats_server=server, NATS_ACK_TIMEOUT_S="2")
     connector = deployment.start_ready()
     events = 0
     for number in range(1, rounds + 1):
