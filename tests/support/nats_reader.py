@@ -139,7 +139,7 @@ def read_stream(url, stream, *, first_seq=1):
         connection.publish(f"$JS.API.CONSUMER.CREATE.{stream}", json.dumps(wanted).encode())
         created = json.loads(connection.receive().payload)
         assert "error" not in created, created
-        pending = created["num_pending"]
+        pending, seq = created["num_pending"], first_seq - 1
         known_by = time.monotonic() + _READ_TIMEOUT_S
         while pending:
             wanted = {"batch": min(pending, _BATCH), "no_wait": True}
@@ -151,6 +151,9 @@ def read_stream(url, stream, *, first_seq=1):
                 is_unknown = message.headers.get("Status") == _NO_RESPONDERS
                 if is_unknown and time.monotonic() < known_by:
                     break  # the consumer is on another server of the cluster, so ask again
+                if is_unknown and seq >= first_seq:  # the consumer expired during a long pause
+                    yield from read_stream(url, stream, first_seq=seq + 1)
+                    return
                 if not message.reply:  # what was pending has been removed since
                     return
                 place = message.reply.split(".")

@@ -162,7 +162,8 @@ class Oracle:
             return not missing
 
         with suppress(AssertionError):  # the report has the details
-            wait_until(is_complete, timeout_s=timeout_s, what="the stream to be complete")
+            if not is_complete():  # reading a large stream must not use up the timeout
+                wait_until(is_complete, timeout_s=timeout_s, what="the stream to be complete")
         return compare(expected, stored)
 
     def messages(self):
