@@ -30,6 +30,8 @@ _JOIN_S = 5.0
 """The metadata leader normally knows all nodes within two seconds of their start."""
 
 _NO_SUITABLE_PEERS = 10005
+"""JetStream's error code if the metadata leader knows too few nodes for a stream."""
+
 _UNAVAILABLE = 10008
 """JetStream's error code while the cluster has no metadata leader."""
 

@@ -118,3 +118,27 @@ def test_restarting_a_worker_keeps_its_consumer_if_the_nats_user_may_not_recreat
     assert "repeat 0 changes and skip 3" in said
     assert "CONSUMER.CREATE" in said
     assert "\tmailer\tusers\tnot running\t3\t" in _run(deployment)
+
+
+def test_a_worker_that_cannot_be_repartitioned_gets_its_changes_by_a_restart_and_a_rewind(deploy):
+    """`{collection}` moves within NATS_SUBJECT while the worker has an unhandled change.
+
+    No subject filter matches both the old and the new subjects, so `mnc workers repartition` fails.
+    The test follows the remedy that the error names.
+    """
+    deployment = deploy(collections=("users",), make_stream=False)
+    connector = deployment.start_ready()
+    _publish(deployment, connector, ["handled"])
+    with RunningWorker(deployment) as worker:
+        worker.wait_for(["handled"])
+    stopped_at = datetime.now(UTC)
+    _publish(deployment, connector, ["old subject"])
+    assert connector.terminate() == 0
+    deployment.settings["NATS_SUBJECT"] = "{stream}.{operation}.{collection}.{id}"
+    _publish(deployment, deployment.start_ready(), ["new subject"])
+    assert "`--from now`" in _run(deployment, "repartition", "mailer", "-y", exit_code=1)
+    _run(deployment, "restart", "mailer", "--from", "now", "-y")
+    rewound = deployment.run("rewind", "users", "--to", f"{stopped_at:%FT%TZ}")
+    assert rewound.returncode == 0, rewound.stderr
+    with RunningWorker(deployment) as worker:
+        worker.wait_for(["old subject", "new subject"])
