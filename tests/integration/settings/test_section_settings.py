@@ -79,8 +79,10 @@ class _Collection(NamedTuple):
         """Insert a document, and return "stopped" or the first token of its message's subject."""
 
         def outcome():
+            # The reason alone is no proof: a collection that restarts still shows its last error.
+            stopped = (it for it in self.connector.collections() if it["state"] == "stopped")
             remedy = re.compile(rf"\.{self.name} .*(MONGO_ON_HISTORY_LOST|PUBLISH_ON_POISON)")
-            if any(map(remedy.search, self.connector.reasons())):
+            if any(remedy.search(it["reason"]) for it in stopped):
                 return "stopped"
             return next((it.subject.partition(".")[0] for it in self.messages()), None)
 
