@@ -32,7 +32,7 @@ type message struct {
 func toMessage(reply *nats.Msg, number int) (*message, error) {
 	metadata, err := reply.Metadata()
 	if err != nil || int(metadata.Sequence.Consumer) != number {
-		return nil, unavailable("messages were lost in transit")
+		return nil, unavailable("messages from NATS were lost in transit and must be read again")
 	}
 	return &message{reply, metadata, int64(metadata.Sequence.Stream)}, nil
 }

@@ -357,7 +357,7 @@ func (r *reader) addDrops() bool {
 func (r *reader) warnOfDrops(reason string) {
 	r.mayLackDrops, r.drops = false, ""
 	slog.Warn(fmt.Sprintf("mnc: if the filter %s selects a partition, the follower misses drops and snapshot "+
-		"boundaries, so it may keep removed documents: %s", r.subject, reason))
+		"boundaries, so it may keep removed documents; it can't get those events because %s", r.subject, reason))
 }
 
 // judge returns the audit's verdict once it has all facts.
@@ -452,7 +452,7 @@ func (r *reader) checkFilter() error {
 	if start.anchor == unknownAnchor {
 		start.seq = start.floor
 	}
-	return unavailable("the collection's subjects differ from the assumed ones; resubscribing")
+	return unavailable("mnc publishes the collection to other subjects than the follower reads; resubscribing")
 }
 
 // hasRead says whether an event may have been delivered. A start from now has no anchor.

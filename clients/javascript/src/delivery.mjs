@@ -106,7 +106,7 @@ function warnOfNoEffect(method) {
 export function toMessage(reply, number) {
   const message = new Message(reply);
   if (message.info.deliverySequence === number) return message;
-  throw new UnavailableError("messages were lost in transit");
+  throw new UnavailableError("messages from NATS were lost in transit and must be read again");
 }
 
 /**

@@ -215,7 +215,8 @@ export class Reader {
     [this.mayLackDrops, this.#drops] = [false, ""];
     warn(
       `if the filter ${this.subject} selects a partition, the follower misses drops and ` +
-        `snapshot boundaries, so it may keep removed documents: ${reason}`,
+        "snapshot boundaries, so it may keep removed documents; " +
+        `it can't get those events because ${reason}`,
     );
   }
 
@@ -332,7 +333,7 @@ export class Reader {
     this.start = { ...audit.position, seq: anchor === null ? floor : 0 };
     this.#audit = null;
     throw new UnavailableError(
-      "the collection's subjects differ from the assumed ones; resubscribing",
+      "mnc publishes the collection to other subjects than the follower reads; resubscribing",
     );
   }
 

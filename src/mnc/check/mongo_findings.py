@@ -259,10 +259,10 @@ def databases(others: Sequence[str], missing: Collection[str], *, home: str) -> 
     absent = [name for name in others if name in missing]
     if absent:
         return check.warning(
-            f"{format_names(absent)}: doesn't exist yet",
+            f"{format_names(absent)}: no such database yet",
             "in MONGO_WATCH_COLLECTIONS, the part before the first dot is a database; if "
             f"you mean a collection of {home} with a dot in its name, write "
-            f"{home}.{absent[0]}.NAME",
+            f"{home}.{absent[0]}.NAME for the collection {absent[0]}.NAME",
         )
     return check.ok(format_names(others))
 

@@ -342,7 +342,8 @@ def payload_limits(
     elif stream.max_bytes and not (bucket.max_bytes or bucket.max_age_s or has_keys):
         yield check.warning(
             f"{name} has no limit, and doesn't count towards the size limit of its stream",
-            f"set NATS_STREAM_MAX_BYTES, or run: {edit} --max-bytes={stream.max_bytes:d}",
+            "set NATS_STREAM_MAX_BYTES, which also limits this bucket, or run: "
+            f"{edit} --max-bytes={stream.max_bytes:d}",
         )
 
 

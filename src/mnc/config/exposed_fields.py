@@ -71,8 +71,9 @@ def _empty_allow_list(written: CollectionSettings, place: str) -> Iterator[Reaso
     if "mongo_include_fields" in written.model_fields_set and not written.mongo_include_fields:
         yield Reason(
             f"mongo_include_fields is empty {place}, which publishes all fields rather than none",
-            "to publish no field, list only _id; if you do want all fields, set "
-            "mongo_include_fields only in the other [[collections]] sections that need it",
+            "to publish no field, list only _id; if you do want all fields, remove "
+            "mongo_include_fields here and from the top level, and set it in each "
+            "[[collections]] section that needs it",
         )
 
 

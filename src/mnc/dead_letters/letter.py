@@ -56,8 +56,8 @@ def document_of(message: StreamMessage, read_subject: ReadSubject) -> tuple[str,
     operation = read_event(message, read_subject).operation
     if operation not in DOCUMENT_OPERATIONS:
         raise ValueError(
-            f"{operation} is not an event of a document, so it can't be retried; notify the "
-            "consumers yourself"
+            f"{operation} is not an event of a document, and a retry can only publish a document "
+            "again; notify the consumers yourself that they missed this event"
         )
     collection, parts = parts_of(message, read_subject, {})
     if collection is not None:
@@ -69,7 +69,8 @@ def document_of(message: StreamMessage, read_subject: ReadSubject) -> tuple[str,
             if not isinstance(document_id, Digest):
                 return collection, document_id
     raise ValueError(
-        "the document's _id is unknown; update the document in MongoDB to publish it again"
+        "the dead letter can't be retried, because its document's _id is unknown; update the "
+        "document in MongoDB, if you can identify it, to publish it again"
     )
 
 

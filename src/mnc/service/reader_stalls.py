@@ -27,7 +27,7 @@ the whole process was suspended, which says nothing about MongoDB.
 
 _BACKPRESSURE: Final = NatsUnavailableError(
     "the collection's change stream is blocked by backpressure: NATS doesn't acknowledge the "
-    "events of a collection that uses it",
+    "events of this collection, or of another collection that shares the change stream",
     remedy="the metric mnc_lane_inflight_bytes shows which collection is stuck; check the "
     "connection to NATS",
 )

@@ -78,7 +78,7 @@ async def replace(
             try:
                 await _ask(api, "CREATE", config["name"], config)
             except NatsError as error:
-                how = "a worker's `start_sequence`" if is_worker(old[0]) else "its start sequence"
+                how = "the worker's `start_sequence`" if is_worker(old[0]) else "its start sequence"
                 raise NatsRefusedError(
                     f"the consumer {config['name']} was deleted to change its position, but could "
                     f"not be created again: {error.message}",

@@ -319,7 +319,8 @@ class MessageLookup:
         if is_remote and self._is_optional:
             raise NatsRefusedError(
                 f"mnc can't create a consumer of stream {self.api.stream}, and skips an optional "
-                "read, because reading without a consumer might disconnect a leaf node"
+                "read (for monitoring or cleanup), because reading without a consumer might "
+                "disconnect a leaf node"
             )
         try:
             answers = await self.api.messages([query.request for query in queries])
