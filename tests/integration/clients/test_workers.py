@@ -76,6 +76,18 @@ def test_three_replicas_handle_every_change_in_order(settings, start_stream, ser
     services = serve(stream.nats, replicas=3).pull(stream, replicas=3)
     total = 1
 
+    def is_shared():
+        """Write a change that succeeds: a replica whose first change fails pauses for seconds."""
+        nonlocal total
+        total += 1
+        stream.insert([f"healthy {total}"])
+        return all(
+            {it["pid"] for it in service.steps("handled")} == service.replicas.keys()
+            for service in services
+        )
+
+    wait_until(is_shared, timeout_s=TIMEOUT_S, what="every replica to handle a change")
+
     def run_through(fault, inject):
         """Inject a fault while a handler runs, and return each service's repeated changes."""
         nonlocal total
@@ -101,7 +113,6 @@ def test_three_replicas_handle_every_change_in_order(settings, start_stream, ser
 
     for service, holder, repeated in run_through("term", partial(_signal, signal.SIGTERM)):
         assert (holder.wait(TIMEOUT_S), repeated) == (0, []), service.log
-        assert {it["pid"] for it in service.steps("handled")} == service.replicas.keys()
         service.add_replica()
     services.pull(stream, replicas=3)
     for service, holder, repeated in run_through("kill", partial(_signal, signal.SIGKILL)):
