@@ -48,23 +48,32 @@ def settings_without_mongo(environ: Mapping[str, str], *prefixes: str) -> Settin
     return load_settings({**_UNUSED, **only_settings(environ, *prefixes)})
 
 
+def stream_settings(environ: Mapping[str, str]) -> Settings:
+    """Load the settings for a command that works on one stream. Raises ConfigError.
+
+    A `[[collections]]` section can route collections to another stream, which users select with
+    NATS_STREAM_NAME. That variable also changes the default stream, which can make subjects or
+    limits conflict. In that case, the settings are validated without the variable, and the stream's
+    name is applied afterwards.
+    """
+    try:
+        return load_settings(environ)
+    except ConfigError:
+        stream = environ.get("NATS_STREAM_NAME")
+        with suppress(ConfigError):
+            settings = load_settings({**environ, "NATS_STREAM_NAME": ""})
+            if stream in settings.streams:
+                return settings.model_copy(update={"nats_stream_name": stream})
+        raise
+
+
 def nats_settings(environ: Mapping[str, str]) -> Settings:
     """Load the settings for a command that only connects to NATS. Raises ConfigError.
 
     Subjects can depend on MongoDB's settings, so those are used if they are valid.
-
-    A `[[collections]]` section can route collections to another stream, which users select with
-    NATS_STREAM_NAME. That variable also changes the default stream, which can make subjects
-    conflict. In that case, the settings are validated without the variable, and the stream's name
-    is applied afterwards.
     """
     with suppress(ConfigError):
-        return load_settings(environ)
-    stream = environ.get("NATS_STREAM_NAME")
-    with suppress(ConfigError):
-        settings = load_settings({**environ, "NATS_STREAM_NAME": ""})
-        if stream in settings.streams:
-            return settings.model_copy(update={"nats_stream_name": stream})
+        return stream_settings(environ)
     needed = ("MONGO_SNAPSHOT", "MONGO_FULL_DOCUMENT", "MONGO_WATCH_OPERATIONS")
     return settings_without_mongo(environ, "NATS_", *needed)
 

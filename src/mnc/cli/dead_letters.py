@@ -10,7 +10,13 @@ from itertools import chain
 import click
 import trio
 
-from mnc.cli.command_settings import command_settings, nats_settings, watched, why_unwatched
+from mnc.cli.command_settings import (
+    command_settings,
+    nats_settings,
+    stream_settings,
+    watched,
+    why_unwatched,
+)
 from mnc.cli.console import EscapingConsole, text_table
 from mnc.cli.nats_connection import connected_stream
 from mnc.cli.options import collection_option, timeout_option
@@ -111,7 +117,7 @@ def retry(
     """
     if bool(sequences) == is_all:
         raise click.UsageError("specify either sequence numbers or --all")
-    settings = command_settings()
+    settings = command_settings(stream_settings)
     connect = partial(connected_stream, settings, "mnc dead-letters", timeout_s)
     found, present, last = trio.run(find_letters, settings, connect, collection)
     named = set(sequences)

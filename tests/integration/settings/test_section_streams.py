@@ -6,7 +6,8 @@ from typing import NamedTuple
 import pytest
 from tests.integration.checking import run_check
 from tests.support.deployment import DUPLICATE_WINDOW_S, TOKENS, Deployment
-from tests.support.jetstream import ask_jetstream, create_stream
+from tests.support.forked import run_mnc
+from tests.support.jetstream import ask_jetstream, create_stream, read_messages
 from tests.support.nats_cluster import NODES, NatsCluster
 from tests.support.oracle import Oracle
 from tests.support.waiting import wait_until
@@ -80,6 +81,29 @@ def test_two_streams_each_get_their_collections_events_exactly_once_across_a_cra
     changes = [json.loads(message.payload) for message in split.oracle.messages()]
     buckets = [change["payload"]["bucket"] for change in changes if "payload" in change]
     assert buckets == [f"{split.stream}_payloads"]
+
+
+def test_dead_letters_are_retried_in_a_sections_stream_with_its_own_retention(
+    deploy, start_own_nats, tmp_path
+):
+    """The command selects that stream with NATS_STREAM_NAME, which `mnc serve` would reject."""
+    path = tmp_path / "mnc.toml"
+    path.write_text(
+        '[[collections]]\nmatch = "users"\nnats_stream_name = "audit"\nnats_stream_max_age = "365d"'
+    )
+    deployment = deploy(
+        nats_server=start_own_nats(), MNC_CONFIG=str(path), NATS_OVERSIZE="deadletter"
+    )
+    connector = deployment.start_ready()
+    deployment.db.users.insert_one({"_id": "large", "blob": "x" * _LARGE_BYTES})
+    wait_until(lambda: connector.counted("dead_letters"), timeout_s=30, what="the dead letter")
+    deployment.db.users.update_one({}, {"$unset": {"blob": ""}})
+    settings = deployment.settings | {"NATS_STREAM_NAME": "audit"}
+    done = run_mnc("dead-letters", "retry", "--all", env=settings)
+    assert (done.returncode, done.stdout) == (0, "users: published again\n"), done.stderr
+    subjects = {it.subject for it in read_messages(deployment.nats_url, "audit")}
+    assert "audit.users.read.large" in subjects
+    assert "audit_deadletter.users" not in subjects
 
 
 def test_a_sealed_stream_stalls_only_its_own_collections(split):
