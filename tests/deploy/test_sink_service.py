@@ -97,6 +97,14 @@ def test_the_launcher_passes_special_characters_in_settings_unchanged(launch, se
     assert environment["PGAPPNAME"] == value
 
 
+def test_the_launcher_accepts_a_space_between_an_option_and_its_value(launch, settings):
+    """As one argument, the sink would take the line `--schema analytics` for a collection."""
+    lines = ["--schema analytics", "--http-port\t 3100", "--view ", "--", "--a name"]
+    (settings / "arguments").write_text("\n".join(lines))
+    assert launch()[0] == ["--schema=analytics", "--http-port=3100", "--view", "--", "--a name"]
+    assert "--http-port=3100" not in launch("--verify")[0]
+
+
 def test_a_malformed_variable_is_reported_without_its_value(launch, settings):
     """The Postgres sink's start script rejects an environment line that isn't `NAME=value`.
 
