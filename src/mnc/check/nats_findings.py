@@ -35,11 +35,7 @@ _NEARLY_FULL = 0.95
 
 _NS = 1_000_000_000
 
-_REMOVALS = {
-    "workqueue": "; messages are removed once a consumer acknowledges them (retention workqueue)",
-    "interest": "; messages are removed once all consumers acknowledge them (retention interest)",
-}
-"""How the retention policies other than `limits` remove messages."""
+_WORK_QUEUE = "; messages are removed once a consumer acknowledges them (retention workqueue)"
 
 
 def problem(check: str, error: NatsError, kind: Kind | None = None) -> Finding:
@@ -239,26 +235,33 @@ def limits(config: StreamConfig, *, consumers: int = 0) -> Finding:
             f"run: nats stream edit {shell_word(name)} --discard new; "
             "publishing then stalls while the stream is full",
         )
+    if retention == "interest":
+        return check.warning(
+            "the stream only stores messages that a consumer's filter includes (retention "
+            "interest), so it drops dead letters unless a consumer reads them, and mnc can only "
+            "detect duplicates within the duplicate window",
+            f"run: nats stream edit {shell_word(name)} --retention limits",
+        )
     return _expiry(check, config, sizes)
 
 
 def _expiry(check: Check, config: StreamConfig, sizes: Sequence[str]) -> Finding:
     """Check the stream's retention time. `sizes` are the limits at which it rejects new events."""
-    age_s, retention = config.max_age_s, config.retention
+    age_s, is_queue = config.max_age_s, config.retention == "workqueue"
     if 0 < age_s < _AGE_MIN_S:
         return check.warning(
             f"events expire after {format_duration(age_s)}",
             "if consumers may be down for longer, "
             + _set_or_run(config, "NATS_STREAM_MAX_AGE=7d", "--max-age=7d"),
         )
-    if not (sizes or age_s or retention in _REMOVALS):
+    if not (sizes or age_s or is_queue):
         return check.warning(
             "the stream has no age or size limit, so it grows until the disk is full",
             _set_or_run(config, "NATS_STREAM_MAX_AGE=7d", "--max-age=7d"),
         )
     full = f"publishing stalls at {' or '.join(sizes)}" if sizes else "no size limit"
     age = f"; events expire after {format_duration(age_s)}" if age_s else ""
-    return check.ok(f"{full}{age}{_REMOVALS.get(retention, '')}")
+    return check.ok(f"{full}{age}{_WORK_QUEUE if is_queue else ''}")
 
 
 def consumers(name: str, consumers: int, *, limit: int) -> Iterator[Finding]:

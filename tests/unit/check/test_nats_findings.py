@@ -72,7 +72,7 @@ def _payload_limits(events, payloads):
         (findings.storage(_config(), has_full_disk=True), "problem", "restart nats-server"),
         (findings.limits(_config(retention="workqueue")), "ok", "a consumer acknowledges them"),
         (findings.limits(_config(retention="interest")), "warning", "create the consumers"),
-        (findings.limits(_config(retention="interest"), consumers=1), "ok", "once all consumers"),
+        (findings.limits(_config(retention="interest"), consumers=1), "warning", "dead letters"),
         (findings.limits(_config(max_bytes=2048, discard="old")), "warning", "beyond 2 KiB"),
         (findings.limits(_config(discard="old")), "warning", "--max-age=7d"),
         (findings.limits(_config(**_OWN)), "warning", "set NATS_STREAM_MAX_AGE"),
