@@ -16,6 +16,8 @@ import nats
 from nats.js.errors import NotFoundError
 
 STREAM = os.environ.get("NATS_STREAM_NAME") or "cs"
+OTHER_STREAM = f"these events aren't from stream {STREAM}; export NATS_STREAM_NAME and try again"
+STREAM_NOT_FOUND = 10059
 
 
 async def subjects_by_message_id(client, stream):
@@ -49,26 +51,31 @@ async def erase_subject(jetstream, stream, subject):
         await jetstream.delete_msg(stream, message.seq)
 
 
-async def main(url, sequences):
-    client = await nats.connect(url)
+async def main(url, events):
+    client = await nats.connect(url.split(","))
     jetstream = client.jetstream()
-    payloads = None
-    for sequence in sequences:
+    payloads, erased = None, 0
+    for event in events:
         try:
-            message = await jetstream.get_msg(STREAM, sequence)
-        except NotFoundError:
+            message = await jetstream.get_msg(STREAM, event["seq"])
+        except NotFoundError as error:
+            if error.err_code == STREAM_NOT_FOUND:
+                sys.exit(OTHER_STREAM)
             continue  # it has just expired
+        if message.subject != event["subject"]:
+            sys.exit(OTHER_STREAM)
         if "Mnc-Payload" in (message.headers or {}):
             stream = f"OBJ_{json.loads(message.data)['payload']['bucket']}"
             payloads = payloads or await subjects_by_message_id(client, stream)
             for subject in payloads[message.headers["Nats-Msg-Id"]]:
                 await erase_subject(jetstream, stream, subject)
-        await jetstream.delete_msg(STREAM, sequence)
+        await jetstream.delete_msg(STREAM, event["seq"])
+        erased += 1
     await client.close()
-    print(f"erased {len(sequences)} messages")
+    print(f"erased {erased} messages")
 
 
 if __name__ == "__main__":
     if len(sys.argv) != 2:
         sys.exit("usage: erase_document.py URL, with the output of `mnc tail --json` as its input")
-    asyncio.run(main(sys.argv[1], [json.loads(line)["seq"] for line in sys.stdin]))
+    asyncio.run(main(sys.argv[1], [json.loads(line) for line in sys.stdin]))

@@ -378,3 +378,23 @@ def test_the_documented_erasure_commands_remove_one_document_from_nats(deploy, s
     server.stop()
     files = [path for path in server.data_dir.rglob("*") if path.is_file()]
     assert [path for path in files if secret.encode() in path.read_bytes()] == []
+
+
+@pytest.mark.parametrize("stream", ["other", "missing"])
+def test_the_erasure_script_rejects_the_events_of_another_stream(start_own_nats, stream):
+    """`mnc tail` can take the stream's name from the TOML file, which the script doesn't read."""
+    url = start_own_nats().url
+    ask_jetstream(url, "STREAM.CREATE.other", {"name": "other", "subjects": ["other.>"]})
+    publish_message(url, "other.orders.insert.9", b"{}")
+    script = Path(__file__).parents[3] / "examples" / "python" / "erase_document.py"
+    done = subprocess.run(
+        [sys.executable, script, f"{url},{url}"],
+        input=json.dumps({"seq": 1, "subject": "shop.users.insert.42"}),
+        env={"NATS_STREAM_NAME": stream},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert (done.returncode, done.stdout) == (1, "")
+    assert "export NATS_STREAM_NAME" in done.stderr
+    assert ask_jetstream(url, "STREAM.INFO.other")["state"]["messages"] == 1
