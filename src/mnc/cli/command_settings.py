@@ -78,17 +78,23 @@ def nats_settings(environ: Mapping[str, str]) -> Settings:
     return settings_without_mongo(environ, "NATS_", *needed)
 
 
-def why_unwatched(collection: str) -> str:
-    """Return a remark if the settings don't watch a collection, or else an empty string.
+def why_not_in_stream(collection: str) -> str:
+    """Return a remark if the settings don't publish a collection to NATS_STREAM_NAME.
 
-    It is for commands that work without MongoDB's settings, and also empty if those are missing.
+    Otherwise return an empty string. It is for commands that work without MongoDB's settings, and
+    also empty if those are missing.
     """
     with suppress(ConfigError):
         settings = load_settings(os.environ)
         try:
-            watched(settings, [collection])
+            (namespace,) = watched(settings, [collection])
         except ConfigError as error:
             return str(error)
+        if (stream := settings.stream_of(namespace)) != settings.nats_stream_name:
+            return (
+                f"{collection} is published to stream {stream}, not to "
+                f"{settings.nats_stream_name}; set NATS_STREAM_NAME={stream}"
+            )
     return ""
 
 

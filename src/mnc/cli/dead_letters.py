@@ -15,7 +15,7 @@ from mnc.cli.command_settings import (
     nats_settings,
     stream_settings,
     watched,
-    why_unwatched,
+    why_not_in_stream,
 )
 from mnc.cli.console import EscapingConsole, text_table
 from mnc.cli.nats_connection import connected_stream
@@ -92,7 +92,7 @@ def discard(
     else:
         print_line(text)
     if not removed and collection is not None:
-        tell(why_unwatched(collection) or f"there are no dead letters of {collection}")
+        tell(why_not_in_stream(collection) or f"there are no dead letters of {collection}")
 
 
 @dead_letters.command()

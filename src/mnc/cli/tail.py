@@ -10,7 +10,7 @@ import click
 import trio
 
 from mnc.cli.async_output import Output
-from mnc.cli.command_settings import command_settings, nats_settings, why_unwatched
+from mnc.cli.command_settings import command_settings, nats_settings, why_not_in_stream
 from mnc.cli.console import EscapingConsole
 from mnc.cli.event_format import event_table, json_line, plain_line
 from mnc.cli.nats_connection import connected_stream
@@ -228,13 +228,13 @@ def _formatter(*, as_json: bool) -> Callable[[Sequence[ShownEvent]], str]:
 
 
 async def _why_quiet(session: NatsSession, subjects: StreamSubjects, collection: str | None) -> str:
-    """Return why a collection shows no events: it isn't watched, or has none in the stream yet.
+    """Return why a collection shows no events: it isn't published here, or has none yet.
 
     Returns an empty string if neither is known to apply.
     """
     if collection is None:
         return ""
-    if reason := why_unwatched(collection):
+    if reason := why_not_in_stream(collection):
         return reason
     api = StreamApi(session, stream=subjects.stream, timeout_s=_ANSWER_S)
     with suppress(NatsError):  # `next_events` reports the error

@@ -106,6 +106,13 @@ def test_dead_letters_are_retried_in_a_sections_stream_with_its_own_retention(
     assert "audit_deadletter.users" not in subjects
 
 
+def test_tail_names_the_stream_of_a_collection_that_a_section_publishes_elsewhere(split):
+    """Otherwise the empty output would look as if the collection had no events."""
+    done = split.deployment.run("tail", "--from", "start", "--until-now", "--collection", "pay_in")
+    assert done.stdout == ""
+    assert f"set NATS_STREAM_NAME={split.stream}" in done.stderr
+
+
 def test_a_sealed_stream_stalls_only_its_own_collections(split):
     """Collections of the other stream keep publishing, and the error names the sealed stream."""
     deployment = split.deployment
