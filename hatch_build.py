@@ -1,11 +1,12 @@
 """Add the manual, and compile the optional extension module if this machine has a compiler.
 
-Without one, the package works as well, but more slowly. HATCH_BUILD_NO_HOOKS=1 leaves the module
-out on purpose.
+Without one, the package works as well, but more slowly. MNC_BUILD_PURE=1 leaves the module out of a
+wheel on purpose; HATCH_BUILD_NO_HOOKS=1 would leave out the manual too.
 """
 
 from __future__ import annotations
 
+import os
 import shlex
 import subprocess
 import sysconfig
@@ -41,6 +42,8 @@ class CompilingHook(BuildHookInterface):
             return
         for page in root.glob("docs/*.md"):  # for the web UI's links to runbooks
             build_data["force_include"][str(page)] = f"mnc/docs/{page.name}"
+        if os.environ.get("MNC_BUILD_PURE") == "1":
+            return
         self._scratch = tempfile.TemporaryDirectory()
         module = Path(self._scratch.name) / "module.so"
         if self._compile(module):

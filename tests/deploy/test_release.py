@@ -6,6 +6,7 @@ import os
 import re
 import subprocess
 import tarfile
+import zipfile
 
 import pytest
 import yaml
@@ -32,6 +33,9 @@ def test_the_release_script_builds_all_artifacts_with_checksums(tmp_path):
     assert not [*out.glob("*-linux_*.whl")], "PyPI rejects this tag"
     for wheel in out.glob("*-manylinux*_x86_64.whl"):
         assert wheel.name.partition("-cp311-")[2] in (ROOT / "docs" / "deployment.md").read_text()
+    for wheel in out.glob("mnc-*.whl"):
+        with zipfile.ZipFile(wheel) as files:
+            assert "mnc/docs/problems.md" in files.namelist(), "the web UI links to the manual"
     chart = f"mnc-chart-{__version__}.tgz"
     assert {path.name for path in out.iterdir()} == {
         *archives,
