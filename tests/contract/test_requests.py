@@ -162,7 +162,10 @@ async def test_checkpoints_and_requests_apply_only_to_the_stream_that_a_collecti
     assert (await mongo_store.store("own").load(orders)).progress == checkpoint(2, stream_seq=0)
 
 
-async def test_requests_work_for_collections_in_any_database(store, requests, database):
+async def test_a_snapshot_can_be_requested_for_a_collection_in_any_database(
+    store, requests, database
+):
+    """The request is stored and found again, also outside the database of the checkpoints."""
     namespaces = {Namespace("crm", "users"), Namespace(database, "a.b"), Namespace("crm", "a.b")}
     for namespace in namespaces:
         await store.create(namespace, checkpoint(1, stream_seq=0))

@@ -102,7 +102,7 @@ def test_a_too_deeply_nested_pipeline_gets_a_clear_error(problem, depth):
 )
 def test_a_field_path_with_too_many_levels_gets_a_clear_error(problem, setting, suffix):
     """Without the limit, the event encoder would raise RecursionError."""
-    assert "a path has 2,000 levels" in problem(**{setting: ".".join("a" * 2000) + suffix})
+    assert "path has 2,000 parts" in problem(**{setting: ".".join("a" * 2000) + suffix})
 
 
 @pytest.mark.parametrize("path", ["cards.$[].number", "cards.$.number", "cards.$[card].number"])
