@@ -99,6 +99,10 @@ async def test_a_missing_required_pre_or_post_image_raises_an_actionable_error(
 
 
 async def test_requiring_pre_and_post_images_does_not_apply_to_unwatched_collections(mongo_with):
+    """An unwatched collection without pre- and post-images causes no error, even with `required`.
+
+    Its update and delete are skipped, and the events of the watched collection still arrive.
+    """
     mongo = mongo_with(full_document="required", before_change="required")
     start = await mongo.source.current_token()
 

@@ -29,6 +29,10 @@ async def test_creating_a_checkpoint_does_not_overwrite_an_existing_one(stores):
 
 
 async def test_concurrent_creators_all_get_the_same_checkpoint(stores):
+    """Eight tasks race to store a collection's first checkpoint, each with a different position.
+
+    Only one position is stored, and every task receives that position instead of its own.
+    """
     results = []
 
     async def create(number):

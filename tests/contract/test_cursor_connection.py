@@ -198,6 +198,10 @@ def test_a_connection_with_an_unread_prefetched_reply_is_closed_rather_than_reus
 
 
 def test_reopening_a_cursor_discards_its_prefetched_reply_and_keeps_the_connection(reading):
+    """A cursor starts a new change stream while a `getMore` that it sent in advance is unread.
+
+    The next read must return an event of the new change stream, without closing the connection.
+    """
     reading.other[reading.app].users.insert_one({"_id": "before"})
     reading.cursor.prefetch(9)
     (lease,) = reading.cursor._kept._idle
@@ -207,6 +211,10 @@ def test_reopening_a_cursor_discards_its_prefetched_reply_and_keeps_the_connecti
 
 
 def test_a_prefetched_getmore_is_retried_after_an_expired_login(reading):
+    """A `getMore` that was sent in advance fails with `ReauthenticationRequired` (code 391).
+
+    The caller sees no error, and still receives the next event.
+    """
     with reading.failing_once(391):
         reading.cursor.prefetch(9)
         reading.write_and_read()

@@ -66,6 +66,10 @@ async def test_discovery_finds_new_collections_that_match_its_globs(discovery):
 
 
 async def test_discovery_reports_only_the_new_collection_among_many_known_ones(discovery):
+    """Discovery's change stream omits the events of collections that mnc already knows.
+
+    Here, 40 collections match the glob and each receives an insert, but 39 of them are known.
+    """
     names = [f"orders_{number}" for number in range(40)]
     source = discovery.source("orders_*")
     start = await source.current_token()

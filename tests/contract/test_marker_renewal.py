@@ -365,6 +365,11 @@ async def test_the_old_marker_is_always_replaced_if_the_stream_allows_one_messag
 async def test_the_newest_marker_still_determines_the_position_after_all_events_expire(
     jetstream, connect
 ):
+    """When `max_age` has removed all events, a collection resumes from the newer of two markers.
+
+    The older marker is still in the stream because mnc doesn't remove a marker that is followed by
+    much data.
+    """
     port, old = await _leave_behind(jetstream, connect)
     fence = await port.publish(batch_of(jetstream, 3, fence=old))
     has_removed = partial(port.has_removed, not_before_s=token(3).cluster_time.seconds)

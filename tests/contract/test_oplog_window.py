@@ -26,6 +26,10 @@ async def _probe(server):
 
 @pytest.mark.slow
 def test_the_oplog_window_is_unlimited_until_the_oplog_is_first_truncated(start_own_mongod):
+    """While the oplog still has its first entry, mnc reports an infinite oplog window.
+
+    Once MongoDB has removed old entries, mnc finds the time at which the remaining oplog begins.
+    """
     server = start_own_mongod(oplog_size_mb=8, extra_args=("--syncdelay", "1"))
     before_s, start = trio.run(_probe, server)
     assert start.window_s(before_s) == math.inf

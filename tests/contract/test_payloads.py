@@ -290,6 +290,11 @@ async def test_the_client_resolves_both_inline_payloads_and_object_store_referen
 
 
 async def test_the_client_rejects_a_stored_payload_that_does_not_match_its_reference(payloads):
+    """The message of a large event holds the size and SHA-256 of its payload in the object store.
+
+    If the object is overwritten, even with content of the same size, `resolve` raises
+    `PayloadMismatchError`.
+    """
     referring = await _publish_reference(payloads)
     altered = _PAYLOAD.replace(b"a", b"b")
     for other in (b"short", altered):

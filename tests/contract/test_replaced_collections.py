@@ -154,6 +154,11 @@ async def test_a_backlog_with_database_drops_is_read_after_a_view_has_replaced_t
 async def test_an_update_over_16_mib_is_read_after_a_view_has_replaced_its_collection(
     mongo_with, db
 ):
+    """A collection is renamed and a view takes its name before mnc has read its earlier updates.
+
+    One update exceeds MongoDB's 16 MiB limit together with its pre-image, and must still arrive in
+    order and with its changed field.
+    """
     mongo, size = mongo_with(before_change="whenAvailable"), 9 * 1024 * 1024
     db.create_collection("users", changeStreamPreAndPostImages={"enabled": True})
     db.users.insert_many([{"_id": 1}, {"_id": 2, "text": "a" * size}])

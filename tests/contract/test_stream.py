@@ -151,6 +151,7 @@ async def test_a_batch_that_contains_one_duplicate_event_is_rejected_entirely(ha
 
 
 async def test_a_batch_that_exceeds_the_streams_message_limit_is_rejected_entirely(harness):
+    """If `max_msgs` leaves room for only part of a batch, none of the batch's events is stored."""
     fence = await harness.port.publish(batch_of(harness, 1, 2))
     await harness.limit(5)
     with pytest.raises(StreamFullError):
@@ -192,6 +193,7 @@ async def test_a_cancelled_publish_is_stored_whole_or_not_at_all(harness, steps)
 
 
 async def test_a_stream_stays_usable_after_its_setup_or_a_position_read_is_cancelled(harness):
+    """Cancelling the creation of the stream, or the read of a marker, doesn't break a retry."""
     with trio.CancelScope() as scope:
         scope.cancel()
         await harness.port.wait_connected()

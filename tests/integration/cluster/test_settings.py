@@ -17,6 +17,11 @@ from tests.support.waiting import wait_until
 def test_two_instances_form_a_cluster_according_to_the_raft_settings(
     deploy, start_own_nats, tmp_path
 ):
+    """Each of six `RAFT_*` settings has an observable effect on a cluster of two instances.
+
+    The test checks the number and names of the voters, the log paths, the cluster name in NATS
+    subjects, that the leader owns all collections, and the longer election timeout.
+    """
     server = start_own_nats(extra_config="trace: true")
     deployment = deploy(
         nats_server=server,

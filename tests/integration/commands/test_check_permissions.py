@@ -86,6 +86,10 @@ def test_a_missing_permission_is_a_warning_only_if_the_feature_that_needs_it_is_
 
 
 def test_a_missing_essential_permission_does_not_hide_warnings_about_other_permissions(check):
+    """`mnc check` reports two missing publish permissions in one run, each with its own severity.
+
+    The marker subject is a problem that fails the check, and the dead-letter subject is a warning.
+    """
     code, said = check(without=["cs_position.*", "cs_deadletter.*"])
     assert code == 1
     assert "cs_position.users" in said["problem"]

@@ -83,6 +83,10 @@ _SEEDS = [0, *(pytest.param(it, marks=pytest.mark.soak) for it in range(1, 10))]
 @pytest.mark.setting("MONGO_WATCH_UPDATES_OF")
 @pytest.mark.parametrize("seed", _SEEDS)
 def test_an_update_is_published_if_it_changes_a_watched_field(deploy, seed):
+    """`MONGO_WATCH_UPDATES_OF` selects the updates that change one of the fields that it lists.
+
+    The pre- and post-images of 200 random updates determine which updates must be published.
+    """
     _compare_with_images(deploy, seed, MONGO_WATCH_UPDATES_OF="status,pay.state,items.price")
 
 

@@ -166,6 +166,10 @@ def test_every_per_collection_setting_has_a_test_case():
 def test_a_setting_in_a_collections_section_applies_only_to_matching_collections(
     deploy, start_own_mongod, start_own_nats, tmp_path, setting
 ):
+    """A `[[collections]]` section of the TOML file overrides a setting for one of two collections.
+
+    The collection that the section doesn't match must behave as if the section didn't exist.
+    """
     row, config = _ROWS[setting], tmp_path / "mnc.toml"
     section = {"match": "inside", setting: row.value}
     if setting.startswith("nats_stream_"):  # the collections of a stream share its limits

@@ -27,6 +27,11 @@ from mnc.config.query import queried_paths
 def test_an_unsupported_query_is_rejected_with_the_offending_operator_or_setting(
     query, others, named
 ):
+    """The error for an unusable `MONGO_QUERY` names the cause, so that the user can fix it.
+
+    The cause is either part of the query, such as `$text`, or a conflict with another setting, such
+    as `MONGO_FULL_DOCUMENT=off`.
+    """
     with pytest.raises(ValueError, match=re.escape(named)):
         watching("users", mongo_query=query, **others)
 

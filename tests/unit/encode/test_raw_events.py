@@ -295,6 +295,11 @@ def test_c_and_python_encoders_agree_on_documents_that_resemble_a_dbref(fields, 
 @example("a" * 201)
 @example([2.0**63, -(2.0**63), -0.0, 1e-7])
 def test_c_and_python_encoders_agree_on_ids_and_fields_in_subjects_and_headers(value):
+    """A subject template can contain a document's `_id` and fields, as in `{id}` and `{field:a}`.
+
+    For arbitrary values, both encoders must produce the same message, including its subject and
+    CloudEvents headers.
+    """
     event = _event({"_id": value, "a": value, "b": {"a": value}})
     deleted = event | {"fullDocument": None, "fullDocumentBeforeChange": event["fullDocument"]}
     _assert_same(_reply(event, deleted), replace(_BY_FIELD, has_cloud_event_headers=True))
@@ -452,6 +457,11 @@ _TRUNCATED = [{"field": "a", "newSize": 1}, {"field": "e", "newSize": 0}]
     ids=["deleted document", "expired pre-image", "truncated arrays", "transaction", "long token"],
 )
 def test_the_c_encoder_handles_common_event_variants_without_falling_back_to_python(fields):
+    """Events with a null pre- or post-image, for example, don't need the slower Python encoder.
+
+    The same applies to truncated arrays, transactions and long resume tokens, and the output must
+    equal Python's.
+    """
     _assert_written_like_python(_event({"a": 1}) | fields, [*_ENCODERS, _BY_FIELD])
 
 

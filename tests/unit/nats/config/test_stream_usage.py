@@ -118,4 +118,8 @@ def test_a_one_off_import_does_not_trigger_a_warning_that_the_stream_is_filling_
 
 
 def test_hourly_imports_that_would_fill_the_stream_in_two_days_cause_a_warning_on_day_one():
+    """The forecast detects growth that comes in regular bursts, with no writes in between.
+
+    With 2 GB arriving once an hour and a limit of 100 GB, the warning must appear within 15 hours.
+    """
     assert any(_warnings(lambda at_s: 2 * (at_s // _HOUR_S), hours=15, age_s=0))

@@ -30,6 +30,10 @@ async def test_a_request_delayed_by_a_slow_upload_gets_extra_time_for_its_reply(
 async def test_an_unanswered_request_times_out_two_seconds_after_a_slow_upload_finishes(
     autojump_clock,
 ):
+    """A slow upload extends a request's deadline, but only until two seconds after the upload.
+
+    Here, the reply is due at 5 s and the upload finishes at 8 s, so the wait ends at 10 s.
+    """
     assert await _wait(delayed_until_s=8, answered_at_s=100) == (False, 10)
 
 
