@@ -346,10 +346,10 @@ func (r *reader) addDrops() bool {
 	if r.wantsDrops {
 		r.drops = p.drops()
 	} else {
-		slog.Warn(fmt.Sprintf("mnc: the follower of the partition %s misses drops, renames and snapshot boundaries, "+
-			"so it may keep removed documents: set CollectionEvents to new(true) and apply those events only to this "+
-			"partition's documents, or set it to new(false) to silence this warning; "+
-			"see docs/clients.md#follow-one-partition", r.subject))
+		slog.Warn(fmt.Sprintf("mnc: this client only reads the partition %s, so it misses drops, renames and a "+
+			"snapshot's begin and end, which tell it to remove documents: set CollectionEvents to new(true) and apply "+
+			"those events only to this partition's documents, or set it to new(false) to silence this "+
+			"warning; see docs/clients.md#follow-one-partition", r.subject))
 	}
 	return r.drops != ""
 }

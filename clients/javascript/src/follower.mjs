@@ -201,8 +201,9 @@ export class Reader {
       this.#drops = drops;
     } else {
       warn(
-        `the follower of the partition ${this.subject} misses drops, renames and snapshot ` +
-          "boundaries, so it may keep removed documents: set collectionEvents to true and apply " +
+        `this client only reads the partition ${this.subject}, so it misses drops, renames and ` +
+          "a snapshot's begin and end, which tell it to remove documents: " +
+          "set collectionEvents to true and apply " +
           "those events only to this partition's documents, or set it to false to silence this " +
           "warning; see docs/clients.md#follow-one-partition",
       );

@@ -565,13 +565,13 @@ def _is_in(periods, change):
 
 
 def _periods(logs, event, name=None, *, effect=""):
-    """Return the seconds that each warning names; `effect` is the end of its reason."""
+    """Return the seconds that each warning names; `effect` is a part of its reason."""
     return [
         range(_seconds(log["since"]), _seconds(log["until"]) + 1)
         for log in logs
         if log["event"] == event
         and log.get("collection") == (name and f"{DATABASE}.{name}")
-        and log["reason"].endswith(effect)
+        and effect in log["reason"]
     ]
 
 

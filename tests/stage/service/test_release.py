@@ -604,8 +604,9 @@ async def test_pausing_an_unknown_collection_is_rejected_and_creates_no_checkpoi
 async def test_a_cleaned_up_collection_counts_as_published_up_to_the_position_of_discovery():
     """`mnc verify` needs to know how far a collection is published, even without a checkpoint.
 
-    mnc deletes a dropped collection's checkpoint. Discovery would notice any new event under that
-    name, so its position serves instead. This doesn't apply to a collection that still exists.
+    mnc cleans up after a dropped collection by deleting its checkpoint. Discovery, the change
+    stream that looks for new collections, would see any later event under that name. So everything
+    up to discovery's position counts as published, unless the collection still exists.
     """
     servers = _Servers()
     async with servers.instance():
