@@ -1,4 +1,8 @@
-"""Idle routes add no work per reply, and no route's frontier passes an undelivered event."""
+"""Idle collections add no work per reply, and no position passes an undelivered event.
+
+A route carries one collection's events from a shared change stream to its lane. Its frontier is the
+position up to which it has received all of them.
+"""
 
 import sys
 from contextlib import contextmanager
@@ -211,12 +215,11 @@ async def test_a_lane_that_restarts_while_the_change_stream_opens_gets_its_event
 
 
 @virtual_time
-async def test_a_collection_still_reports_progress_while_a_mongodb_reply_is_partly_delivered():
-    """`has_advanced` stays true while the second event of a MongoDB reply waits for memory.
+async def test_a_lane_still_counts_as_started_while_a_mongodb_reply_is_partly_delivered():
+    """A reply has two events of a collection, but the byte budget only has room for the first.
 
-    The flag means that the change stream has reached the lane's start position. mnc needs it to
-    report the lane as recovered, and to tell sinks how current the collection is. Meanwhile, the
-    collection's position stays at the first event.
+    The collection's position must stay at the first event. The lane must not forget that the change
+    stream has reached its start position (`has_advanced`), or it wouldn't be reported as recovered.
     """
     reading = Reading(budget_bytes=1)
     users = reading.route("users")

@@ -144,7 +144,7 @@ def test_duplicates_after_switching_back_to_an_old_checkpoint_database_cause_a_w
     assert first.change == second.change
     (warning,) = _warnings(outcome, "position.uncertain")
     assert warning["collection"] == "test.users"
-    assert warning["reason"].endswith("published again")
+    assert "are published again" in warning["reason"]
 
 
 def test_changing_the_stream_and_the_checkpoint_database_together_warns_but_continues():
