@@ -86,7 +86,7 @@ async def _find_rejections(
         sampled[pipeline] += 1
         if pipeline == NO_PIPELINE or sampled[pipeline] > MAX_COLLECTIONS:
             continue
-        occasions = {"as a change": own.operations.intersection(WRITES)}
+        occasions = {"in a change event": own.operations.intersection(WRITES)}
         if own.takes_snapshots:
             occasions["in a snapshot"] = frozenset({"read"})
         for occasion, operations in occasions.items():
