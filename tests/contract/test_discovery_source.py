@@ -1,4 +1,4 @@
-"""Discovery relies on this behaviour of its sources, the fake and the real one."""
+"""Discovery, the search for collections that match a glob, relies on these MongoDB queries."""
 
 import pytest
 import trio
@@ -33,7 +33,10 @@ async def test_discovery_lists_the_existing_collections_that_match_its_globs(dis
 
 
 async def test_the_collections_of_many_databases_are_listed(mongo_client, mongo_connection):
-    """Discovery queries 40 databases a few at a time, and misses none."""
+    """Discovery, the search for collections that match a glob, lists those of 40 databases.
+
+    The databases are queried in groups of 16, and no group may be missed.
+    """
     home = mongo_connection.database.name
     names = {f"{home}_{number}" for number in range(40)}
     selection = Selection.of([f"{home}_*.orders"], database=ALL_DATABASES)
@@ -48,9 +51,10 @@ async def test_the_collections_of_many_databases_are_listed(mongo_client, mongo_
 
 
 async def test_discovery_finds_new_collections_that_match_its_globs(discovery):
-    """Discovery reports a write only if its collection matches the globs and isn't yet known.
+    """Discovery, the change stream that looks for new collections, returns only their events.
 
-    With the globs `orders_*` and `!orders_old`, writes to `users` and `orders_old` are ignored.
+    With the globs `orders_*` and `!orders_old`, it omits writes to `users`, to `orders_old`, and to
+    collections that mnc already watches.
     """
     source = discovery.source("orders_*", "!orders_old")
     await discovery.insert("orders_0")
@@ -66,9 +70,9 @@ async def test_discovery_finds_new_collections_that_match_its_globs(discovery):
 
 
 async def test_discovery_reports_only_the_new_collection_among_many_known_ones(discovery):
-    """Discovery's change stream omits the events of collections that mnc already knows.
+    """Discovery, the change stream that looks for new collections, omits writes to watched ones.
 
-    Here, 40 collections match the glob and each receives an insert, but 39 of them are known.
+    Here, 40 collections match the glob and each receives an insert, but mnc already watches 39.
     """
     names = [f"orders_{number}" for number in range(40)]
     source = discovery.source("orders_*")
@@ -80,7 +84,11 @@ async def test_discovery_reports_only_the_new_collection_among_many_known_ones(d
 
 
 async def test_discovery_sees_a_rename_to_a_name_that_matches_its_globs(mongo_discovery):
-    """The renamed collection is found before anything is written to it."""
+    """Discovery, the change stream that looks for new collections, sees a rename into its glob.
+
+    `users` becomes `orders_1`, which matches `orders_*`. The rename event arrives under the old
+    name, before anything is written to `orders_1`.
+    """
     await mongo_discovery.insert("users")
     source = mongo_discovery.source("orders_*")
     start = await source.current_token()
@@ -92,7 +100,11 @@ async def test_discovery_sees_a_rename_to_a_name_that_matches_its_globs(mongo_di
 
 
 async def test_discovery_sees_the_drop_or_rename_of_a_known_collection(mongo_discovery):
-    """Discovery needs these events to stop watching a collection that no longer exists."""
+    """Discovery, the change stream that looks for new collections, also sees watched ones vanish.
+
+    It omits writes to watched collections, but returns their drops and renames, so that mnc can
+    stop watching a collection that no longer exists.
+    """
     names, database = ["orders_1", "orders_2", "orders_3"], mongo_discovery.changes.database
     known = mongo_discovery.namespaces(*names)
     source = mongo_discovery.source("orders_*")
@@ -109,7 +121,11 @@ async def test_discovery_sees_the_drop_or_rename_of_a_known_collection(mongo_dis
 async def test_discovery_can_resume_after_a_dropped_database_invalidates_its_change_stream(
     discovery,
 ):
-    """A change stream that starts just after the invalidation returns the next events."""
+    """Discovery, the change stream that looks for new collections, survives a database drop.
+
+    The drop invalidates the change stream. A new one that starts just after the invalidation finds
+    the next collection that is created.
+    """
     source = discovery.source("*")
     start = await source.current_token()
     await discovery.insert("orders_1")
@@ -126,10 +142,11 @@ async def test_discovery_can_resume_after_a_dropped_database_invalidates_its_cha
 
 
 async def test_discovery_rejects_a_start_time_in_the_future(discovery):
-    """Discovery raises an error if its saved position is an hour ahead of MongoDB's cluster time.
+    """Discovery, the change stream that looks for new collections, can't start in the future.
 
-    Such a position probably comes from another MongoDB cluster. MongoDB would accept it and deliver
-    nothing until that time, so new collections would silently go unnoticed.
+    A position an hour ahead of the cluster time probably comes from another MongoDB cluster, so it
+    raises an error. MongoDB would accept the position and deliver nothing until that time, and new
+    collections would silently go unnoticed.
     """
     source = discovery.source("*")
     now = (await source.current_token()).cluster_time
@@ -138,7 +155,10 @@ async def test_discovery_rejects_a_start_time_in_the_future(discovery):
 
 
 async def test_discovery_ignores_views_and_time_series_collections(mongo_discovery):
-    """MongoDB emits no change events for the documents of views and time series."""
+    """Discovery, the search for collections that match a glob, skips views and time series.
+
+    MongoDB emits no change events for their documents.
+    """
     source = mongo_discovery.source("*")
     start = await source.current_token()
 
@@ -173,7 +193,11 @@ async def test_thousands_of_globs_and_exclusions_are_applied(mongo_discovery):
 
 
 async def test_a_glob_with_many_wildcards_causes_no_catastrophic_backtracking(mongo_discovery):
-    """Backtracking on a near match would exceed MongoDB's regex limit and stop discovery."""
+    """A glob with 13 wildcards works even if a long collection name almost matches it.
+
+    Discovery, the change stream that looks for new collections, filters names with a regex made
+    from the glob. Heavy backtracking would exceed MongoDB's regex limit and fail that stream.
+    """
     source = mongo_discovery.source("*a" * 12 + "*b")
     start = await source.current_token()
     for name in ("ba" * 50, "a" * 12 + "b"):

@@ -42,9 +42,10 @@ async def test_a_leader_that_missed_a_cleanup_of_dropped_collections_cannot_adva
     """A former leader can't save discovery's position once a new leader has run a cleanup.
 
     Discovery is the change stream that finds new collections. A cleanup stops watching dropped
-    collections, and stores a "release record". Each later save must pass that record as `last`. The
-    former leader believes that the dropped collections are still watched. If one were recreated,
-    its discovery would skip the first events, and nobody would publish them.
+    collections and stores a "release record", the list of those still watched. A save succeeds only
+    if its argument `last` is the current release record. The former leader believes that the
+    dropped collections are still watched, so its discovery ignores their writes. If one were
+    recreated, saving that discovery's position would skip the collection's first events.
     """
     store, record = mongo_store.store(), _record(5)
     assert await store.discovery.save_position(_DISCOVERY, token(4), last=None)
@@ -58,11 +59,10 @@ async def test_a_leader_that_missed_a_cleanup_of_dropped_collections_cannot_adva
 
 
 async def test_the_release_record_is_cached_until_it_changes(mongo_store):
-    """The release record is read from MongoDB once, and again only after the next cleanup.
+    """The "release record", a list of watched collections, is downloaded only when it has changed.
 
-    When mnc cleans up after dropped collections, it stores this record, which lists the collections
-    that it still watches. Each of up to 20,000 lanes consults that long list when it starts, so
-    downloading it every time would slow down the start.
+    mnc stores that list each time it cleans up after dropped collections. Each of up to 20,000
+    lanes consults the list when it starts, so downloading it every time would slow down the start.
     """
     store, other, record = mongo_store.store(), mongo_store.store(), _record(5)
     await other.discovery.save_position(_DISCOVERY, token(4), last=None)
@@ -78,12 +78,13 @@ async def test_the_release_record_is_cached_until_it_changes(mongo_store):
 async def test_a_cached_release_record_is_discarded_when_its_document_changes_or_is_deleted(
     mongo_store, mongo_client, database, end
 ):
-    """Loading the release record returns its current state in MongoDB, never an outdated copy.
+    """The "release record", a list of watched collections, is never read from an outdated cache.
 
-    The record lists the collections that mnc still watched at its last cleanup of dropped ones. An
-    outdated list would make collections that were discovered since look dropped, and stop them.
-    Here the record is deleted ("dropped"), replaced ("recreated"), or made invalid by an older mnc
-    version that saves discovery's position without the record ("advanced").
+    mnc stores that list each time it cleans up after dropped collections. An outdated list would
+    make collections that were found since look dropped, and stop them. The list shares a document
+    with the position of discovery, the change stream that looks for new collections. Here the
+    document is deleted ("dropped") or replaced ("recreated"), or an older mnc version invalidates
+    the list by updating only the position ("advanced").
     """
     store, tokens = mongo_store.store(), mongo_client[database][TOKENS_COLLECTION]
 

@@ -463,9 +463,10 @@ async def test_a_replaced_single_instance_cannot_overwrite_the_checkpoint_of_a_r
     """A late save by an old `mnc serve` process doesn't erase its successor's running snapshot.
 
     An overwrite would lose the snapshot's query, and make `mnc snapshot --wait` return too early.
-    Without a cluster, both processes have epoch 0, so the late save is recognised by its lower
-    stream sequence number. The successor itself may still save a lower number, as it does when it
-    completes the snapshot after the stream was recreated.
+    In a cluster, the epoch (a number that increases with each new owner) identifies the old
+    process. Single instances all have epoch 0, so the late save is recognised by its lower stream
+    sequence number. The successor can still complete its own snapshot with a lower number, as it
+    must after the stream was recreated.
     """
     former, owner = mongo_store.store(), mongo_store.store()
     await former.save(users, checkpoint(2, stream_seq=3, epoch=0))

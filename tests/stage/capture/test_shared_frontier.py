@@ -178,8 +178,9 @@ async def test_a_closed_route_does_not_displace_the_new_route_of_its_collection(
 ):
     """After a lane restarts, events go to its new buffer ("route"), and not to its closed old one.
 
-    When a reader fails, another reader takes over its routes, which may include the closed one. If
-    that route replaced the new one, the restarted lane would get no events.
+    A reader is the task that reads one change stream and fills the routes. When a reader fails,
+    another takes over its routes, which may include the closed one. If that route replaced the new
+    one, the restarted lane would get no events.
     """
     reading = Reading()
     old, new, movies = map(reading.route, ["users", "users", "movies"])

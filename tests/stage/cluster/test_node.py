@@ -430,7 +430,8 @@ async def _cause_fault(cluster, rng):
 async def test_a_cluster_recovers_from_random_faults(seed):
     """After crashes, partitions and message loss, each collection has exactly one owner again.
 
-    At no time does a collection have two owners in the same epoch.
+    Each assignment of a collection has a number, its epoch, that serves as a fencing token. Even
+    during the faults, no two instances own a collection with the same epoch.
     """
     rng = random.Random(seed)
     async with trio.open_nursery() as nursery:

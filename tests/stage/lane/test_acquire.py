@@ -69,8 +69,9 @@ async def test_a_collection_that_moves_to_another_stream_keeps_its_position():
 async def test_the_marker_takes_precedence_over_a_checkpoint_recreated_after_a_drop():
     """A lane resumes from its marker, even if a recreated checkpoint has a later position.
 
-    Dropping the database deletes the checkpoints. Discovery then treats the collection as new and
-    creates a checkpoint at the current time. Resuming there would skip a change.
+    Dropping the database deletes the checkpoints. Discovery, the search for collections that match
+    a glob, then treats the collection as new and creates a checkpoint at the current time. Resuming
+    there would skip a change.
     """
     world = await make_world()
     begun = await world.acquire()

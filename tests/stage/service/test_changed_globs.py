@@ -117,8 +117,9 @@ async def test_a_newly_watched_collection_starts_at_the_current_time():
 async def test_a_paused_collection_keeps_its_pending_changes_after_a_switch_of_streams():
     """A change made during a pause is published on resume, even if the NATS stream was changed.
 
-    Discovery finds the collection again for the new stream. The collection must start where it was
-    paused, and not at the later point that discovery has reached.
+    After the switch, discovery (the search for collections that match a glob) finds the paused
+    collection as if it were new. The collection must start where it was paused, and not at
+    discovery's later position in the oplog.
     """
     servers = _Servers()
     async with servers.connector("*"):

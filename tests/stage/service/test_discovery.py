@@ -1,4 +1,4 @@
-"""Discovery finds every collection that matches a glob, and misses none of its events."""
+"""Discovery, the search for collections that match a glob, misses no collection and no event."""
 
 import random
 from collections.abc import Sequence
@@ -171,7 +171,10 @@ async def test_only_a_newly_created_collection_is_recorded_as_starting_empty():
 
 @virtual_time
 async def test_discovery_finds_all_of_many_collections_that_are_created_at_once():
-    """The events of 250 new collections don't fit into one reply of the change stream."""
+    """Discovery, the change stream that looks for new collections, finds 250 created at once.
+
+    Their events don't fit into one reply from MongoDB.
+    """
     world = _World()
     names = [f"orders_{number}" for number in range(250)]
 
@@ -199,7 +202,11 @@ async def test_a_newly_excluded_collection_is_no_longer_watched_after_a_restart(
 
 @virtual_time
 async def test_discovery_saves_its_position_periodically_while_it_finds_nothing():
-    """The position must stay within the oplog, but is written at most every ten seconds."""
+    """Discovery, the change stream that looks for new collections, saves its position while idle.
+
+    Otherwise the saved position would leave the oplog. The periodic saves are ten seconds apart, so
+    a minute has at most six.
+    """
     world = _World()
     await world.run_for(1)
     begun, writes = world.position, len(world.checkpoints.history())
@@ -213,10 +220,11 @@ async def test_discovery_saves_its_position_periodically_while_it_finds_nothing(
 
 @virtual_time
 async def test_discovery_saves_its_position_at_shutdown():
-    """Discovery saves its position periodically, and once more when mnc shuts down.
+    """Discovery, the change stream that looks for new collections, saves its position at shutdown.
 
-    If a user then adds a glob and restarts mnc, the collections that now match start at that saved
-    position. With an older position, they would publish changes from before the shutdown.
+    It does so if its last save is at least five seconds old. If a user then adds a glob and
+    restarts mnc, the collections that now match start at the saved position. With an older
+    position, they would publish changes from before the shutdown.
     """
     world = _World()
     change = world.oplog.write("movies")
@@ -227,11 +235,12 @@ async def test_discovery_saves_its_position_at_shutdown():
 @pytest.mark.parametrize("has_neighbour", [False, True])
 @virtual_time
 async def test_discovery_resumes_from_the_markers_after_the_checkpoints_were_dropped(has_neighbour):
-    """If discovery has lost its checkpoint, it resumes from the position in a collection's marker.
+    """Discovery, the change stream that looks for new collections, survives losing its checkpoint.
 
-    Discovery therefore finds `orders_1`, which was created after that position, and starts it
-    before its first event. With `has_neighbour`, another connector has stored a later discovery
-    position in the same checkpoint collection, and that position must not be used.
+    It resumes a minute before the position in the marker of `users`. It therefore finds `orders_1`,
+    which was created later, and starts that collection before its first event. With
+    `has_neighbour`, another connector's discovery has saved a later position in the same checkpoint
+    collection, and that position must not be used.
     """
     world = _World()
     world.oplog.tick(seconds=600)
@@ -276,7 +285,11 @@ async def test_checking_many_positions_after_a_switch_of_streams_takes_few_oplog
 
 @virtual_time
 async def test_discovery_stops_and_reports_when_its_position_has_left_the_oplog():
-    """Discovery neither retries nor skips ahead. Known collections are still watched."""
+    """Discovery, the change stream that looks for new collections, stops at a gap in the oplog.
+
+    With MONGO_ON_HISTORY_LOST=stop, it neither retries nor skips ahead, and the readiness check
+    reports why. Collections that were found earlier are still watched.
+    """
     world = _World()
     lost, _ = await _lose(world)
     opened = len(world.oplog.streams)
@@ -307,10 +320,11 @@ async def _lose(world):
 @pytest.mark.parametrize("snapshot_first", [False, True])
 @virtual_time
 async def test_discovery_skips_an_oplog_gap_if_the_settings_allow_it(lost_history, snapshot_first):
-    """With MONGO_ON_HISTORY_LOST=now or snapshot, discovery continues past lost oplog history.
+    """With MONGO_ON_HISTORY_LOST=now or snapshot, new collections are found after an oplog gap.
 
-    Discovery reports the gap once, and also reports `orders_2`, which was created during the gap.
-    That collection starts at the current time, with a snapshot if the settings ask for one.
+    Discovery, the change stream that looks for them, reports the gap once. It also reports that it
+    found `orders_2` late, because that collection was created during the gap. `orders_2` starts at
+    the current time, with a snapshot if the settings ask for one.
     """
     world = _World(lost_history=lost_history, snapshot_first=snapshot_first)
     lost, now = await _lose(world)
@@ -333,7 +347,11 @@ async def test_discovery_skips_an_oplog_gap_if_the_settings_allow_it(lost_histor
 
 @virtual_time
 async def test_discovery_stops_if_its_position_is_from_another_mongodb_cluster():
-    """A saved position in the future suggests a wrong MONGO_URI, so discovery never resets it."""
+    """Discovery, the change stream that looks for new collections, stops at a future position.
+
+    A saved position ahead of MongoDB's clock suggests that MONGO_URI names the wrong cluster. So
+    the position is kept, although MONGO_ON_HISTORY_LOST=snapshot allows skipping an oplog gap.
+    """
     world = _World(lost_history="snapshot")
     await world.run_for(2)
     begun = world.position
@@ -354,8 +372,9 @@ async def test_discovery_stops_if_its_position_is_from_another_mongodb_cluster()
 async def test_discovery_writes_no_checkpoint_from_a_marker_with_a_future_timestamp():
     """A marker whose position is ahead of MongoDB's clock suggests that MONGO_URI is wrong.
 
-    Discovery reports the error. A checkpoint made from that marker would stay behind in the wrong
-    cluster after MONGO_URI is corrected.
+    Discovery, the change stream that looks for new collections, has no checkpoint here and would
+    derive one from that marker. It reports an error instead, because the checkpoint would stay
+    behind in the wrong cluster after MONGO_URI is corrected.
     """
     world = _World()
     world.write("orders_1")
@@ -369,10 +388,11 @@ async def test_discovery_writes_no_checkpoint_from_a_marker_with_a_future_timest
 @pytest.mark.parametrize("error", [_AWAY, KeyError()])
 @virtual_time
 async def test_discovery_is_not_ready_until_its_change_stream_has_responded(error):
-    """Until discovery's change stream responds, collections that match a glob may be unwatched.
+    """`mnc` is ready only once discovery, the change stream that finds new collections, responds.
 
-    The readiness check first reports that discovery is in progress, then the error from opening the
-    change stream. The check passes once a retry succeeds.
+    Until then, collections that match a glob may be unwatched. The readiness check first reports
+    that discovery is in progress, then the error from opening the change stream. The check passes
+    once a retry succeeds.
     """
     world = _World()
     assert why_unready(world.discovery) == "collection discovery is in progress"
@@ -386,7 +406,11 @@ async def test_discovery_is_not_ready_until_its_change_stream_has_responded(erro
 
 @virtual_time
 async def test_discovery_retries_slowly_when_mongodb_rejects_its_change_stream():
-    """Such an error needs an operator, so discovery backs off, and recovers once it is fixed."""
+    """Discovery, the change stream that looks for new collections, backs off if MongoDB rejects it.
+
+    A rejection needs an operator, so fast retries wouldn't help. Here MongoDB rejects ten attempts,
+    which take over 100 seconds. Discovery then recovers and finds a new collection.
+    """
     world = _World()
     world.oplog.open_faults = Script(*[SourceRefusedError("no")] * 10)
     await world.run_for(100)
@@ -437,9 +461,10 @@ async def _play(seed, lost_history):
 @pytest.mark.parametrize("lost_history", ["stop", "now", "snapshot"])
 @pytest.mark.parametrize("seed", seeds(8, soak=700))
 def test_discovery_misses_no_collection_under_random_faults(seed, lost_history):
-    """Despite crashes and lost acknowledgements, each collection starts before its first event.
+    """Discovery, the change stream that looks for new collections, misses none despite faults.
 
-    The only exception is a gap in the oplog, which must be reported.
+    The faults are restarts, MongoDB errors, and checkpoint writes that fail or aren't acknowledged.
+    Each collection must start before its first event, unless that event is in a reported oplog gap.
     """
     run_in_virtual_time(_play, seed, lost_history)
 
@@ -461,7 +486,11 @@ def _discoveries(store, oplogs, selections):
 
 @virtual_time
 async def test_discovery_applies_each_glob_to_its_own_database():
-    """A new collection is reported promptly, and its checkpoint includes its database's name."""
+    """With the globs `orders_*` and `crm.lead_*`, each finds new collections in its database only.
+
+    `orders_*` applies to the default database, `shop`, so `crm.orders_1` and `shop.lead_2` are
+    ignored. A match is found within two seconds, and its checkpoint includes its database's name.
+    """
     checkpoints = FakeCheckpointCollection()
     oplogs = {it: FakeSource(database=it) for it in ("shop", "crm")}
     selections = _select("users", "orders_*", "crm.lead_*", "crm.boss")
@@ -517,9 +546,10 @@ async def test_discovery_applies_changed_globs_without_a_restart():
 
 @virtual_time
 async def test_discovery_resumes_where_its_change_stream_failed():
-    """After an error, discovery reopens its change stream at the position that it has in memory.
+    """After an error, discovery (the change stream that finds new collections) resumes in place.
 
-    Its saved checkpoint is older and may be unusable, for example after a shard was removed.
+    It continues from the last position that it read. The checkpoint from before the error is older
+    and may be unusable: here it has left the oplog, and removing a shard has the same effect.
     """
     world = _World()
     async with run_and_cancelling(world.discovery.run, lambda: None):
@@ -535,7 +565,7 @@ async def test_discovery_resumes_where_its_change_stream_failed():
 
 @virtual_time
 async def test_a_stalled_discovery_is_not_ready(monkeypatch):
-    """The readiness check fails if discovery's change stream stops responding.
+    """The readiness check fails if discovery, the change stream that finds new collections, stalls.
 
     If no collection matches the glob yet, there is no other change stream to reveal the stall.
     """
@@ -571,11 +601,11 @@ async def test_a_stalled_discovery_is_not_ready(monkeypatch):
 
 @virtual_time
 async def test_discovery_advances_its_checkpoint_even_if_each_run_is_short():
-    """Discovery saves a newer position in each of three runs that last only two seconds.
+    """Discovery, the change stream that finds new collections, saves its position in short runs.
 
-    That is less than the ten seconds between its periodic saves. If short runs saved nothing, the
-    position of a process in a crash loop would eventually leave the oplog, and discovery would
-    stop.
+    Each of three runs lasts two seconds, less than the ten seconds between periodic saves. If such
+    runs saved nothing, the position of a process in a crash loop would eventually leave the oplog,
+    and discovery would stop.
     """
     world = _World()
     for _ in range(3):

@@ -1,4 +1,4 @@
-"""Dropped collections that a glob found are released, and nothing is lost or published twice.
+"""Cleaning up after dropped collections that a glob found loses no event and duplicates none.
 
 To *release* a collection is to clean up after its drop: its lane, metrics and checkpoint are
 removed, and its marker expires. Discovery stores a *release record*; see `mnc.position.release`.
@@ -303,7 +303,11 @@ async def test_a_collection_that_is_recreated_right_after_its_drop_keeps_its_lan
 
 @virtual_time
 async def test_a_collection_that_is_dropped_before_discovery_finds_it_is_still_published():
-    """The inserts and the drop all arrive in one reply of discovery's change stream."""
+    """A collection is published even if it is dropped before mnc notices that it exists.
+
+    Its inserts and its drop all arrive in one reply of discovery, the change stream that looks for
+    new collections.
+    """
     servers = _Servers()
     async with servers.instance():
         await trio.sleep(1)
@@ -409,8 +413,9 @@ async def test_cleaning_up_one_collection_keeps_another_checkpoint_that_discover
     """The cleanup of the dropped `tenant_1` doesn't discard the unpublished events of `tenant_2`.
 
     A cleanup stores a list of the collections to keep, and invalidates the checkpoints of all
-    others. `tenant_2` could be left off that list: it was dropped before mnc started, and its
-    checkpoint is written only after the start. Its events must still be published.
+    others. Discovery, the search for collections that match a glob, hasn't seen `tenant_2`: that
+    collection was dropped before mnc started, and its checkpoint appears only after the start, as
+    if another instance wrote it late. The list must include `tenant_2` anyway.
     """
     servers = _Servers()
     begun = Position(token=await servers.source.current_token())
@@ -427,12 +432,13 @@ async def test_cleaning_up_one_collection_keeps_another_checkpoint_that_discover
 
 @virtual_time
 async def test_a_second_dropped_collection_is_not_cleaned_up_until_discovery_has_advanced():
-    """While discovery's change stream is stalled, mnc removes only one of two dropped collections.
+    """Two cleanups of dropped collections never happen at the same position of discovery.
 
-    Each cleanup updates a record in MongoDB, and discovery's position serves as the record's
-    version. Two cleanups at one position would have the same version, so a former leader couldn't
-    detect that its copy of the record is outdated. Here the two collections become ready for
-    cleanup one after the other, as their key-value buckets are emptied.
+    Discovery is the change stream that looks for new collections. Each cleanup stores the list of
+    collections that are still watched, with discovery's position as the list's version. If two
+    lists had the same version, a former leader couldn't detect that its list is outdated. Here
+    discovery stalls, and then two dropped collections become ready for cleanup in turn, as their
+    key-value buckets are emptied. Only the first loses its lane.
     """
     servers, filled = _Servers(), {"tenant_1", "tenant_2"}
 
@@ -471,10 +477,11 @@ async def _may_release(*, marker, before):
 
 @virtual_time
 async def test_a_dropped_collection_is_not_cleaned_up_until_discovery_has_passed_its_last_event():
-    """A dropped collection keeps its checkpoint while discovery still has its events to read.
+    """A dropped collection keeps its checkpoint until discovery has read past its last event.
 
-    Otherwise discovery would take those events for a new collection, and they could be published
-    again. A stream with work-queue retention keeps no marker that would prevent that.
+    Discovery, the change stream that looks for new collections, would otherwise mistake the old
+    events for a new collection, and they could be published again. A stream with work-queue
+    retention keeps no marker that would prevent that.
     """
     marker = Marker(position=Position(token=token(5)))
     assert not await _may_release(marker=marker, before=4)
@@ -625,9 +632,10 @@ async def test_a_dropped_collection_cannot_be_paused_after_an_older_mnc_has_run(
     """`mnc pause` is rejected if recreating a dropped collection's checkpoint could skip events.
 
     A pause is stored in the checkpoint, which mnc deleted after the drop. A new checkpoint would
-    start at discovery's position, so all earlier events must be known to be published. The test
-    advances that position without updating the record that proves this, as versions of mnc up to
-    commit `522cdc0` do after a downgrade.
+    start at the saved position of discovery, the change stream that looks for new collections. That
+    is safe only if a field saved with the position confirms that the collection has no earlier
+    unpublished events. The test advances the position without updating that field, as versions of
+    mnc up to commit `522cdc0` do after a downgrade.
     """
     servers = _Servers()
     async with servers.instance():
@@ -696,12 +704,13 @@ async def test_a_slow_command_does_not_overwrite_the_checkpoint_of_a_recreated_c
 
 @virtual_time
 async def test_a_dropped_collection_is_not_republished_after_all_checkpoints_are_lost():
-    """A recreated collection's old events aren't repeated, even with no checkpoint or marker left.
+    """A recreated collection's old events aren't republished, though its checkpoint is gone.
 
-    A collection is dropped, and mnc removes its checkpoint and marker. While mnc is down, a
-    database drop deletes discovery's checkpoint too, and an insert recreates the collection.
-    Discovery must resume from the markers that remain in the stream. The old events are still in
-    the oplog, but only the changes that the stream never had may be published.
+    After a collection is dropped, mnc deletes its checkpoint and lets its marker expire. While mnc
+    is down, a database drop also deletes the checkpoint of discovery, the change stream that looks
+    for new collections, and an insert recreates the collection. Discovery must resume from a
+    separate marker that records its position at the last cleanup of dropped collections. From an
+    earlier position, it would find the old events, which are still in the oplog.
     """
     servers = _Servers()
     async with servers.instance():

@@ -107,8 +107,8 @@ async def test_a_restored_stream_is_not_mistaken_for_a_second_connector():
 async def test_a_rolling_restart_with_other_globs_is_not_reported_as_a_conflict():
     """Old and new instances that overlap for 25 seconds aren't mistaken for two connectors.
 
-    mnc warns if two connectors keep using one stream with different globs, because they would share
-    discovery's checkpoint.
+    mnc warns if two connectors keep using one stream with different globs. They would share the
+    checkpoint of discovery, the change stream that looks for new collections.
     """
     source = FakeSource()
     documents = FakeCheckpointCollection(source)

@@ -80,7 +80,10 @@ async def test_the_marker_that_records_the_cleanup_of_dropped_collections_is_rew
 @pytest.mark.slow
 @virtual_time
 async def test_a_stalled_discovery_makes_the_leader_unready():
-    """Only the leader runs discovery, so the other instances stay ready."""
+    """If discovery, the change stream that finds new collections, stalls, the leader isn't ready.
+
+    Only the leader runs discovery, so the other instances stay ready.
+    """
     async with running_cluster(Setup()) as world:
         world.source.delay_s = lambda stream: 0 if stream.collections else 60
         await trio.sleep(50)

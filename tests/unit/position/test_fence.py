@@ -90,9 +90,10 @@ def test_publishing_stops_if_another_instance_has_marked_the_collection_as_pause
 def test_a_position_read_from_an_event_inherits_the_ownership_epoch_of_the_last_marker():
     """If a non-atomic batch is cut off before its marker, the position comes from its last event.
 
-    An instance won't take over a collection whose position has a higher epoch than its own, because
-    that shows that a newer owner exists. Markers store the epoch, but events don't. So the position
-    must keep the previous marker's epoch, or a former owner could take the collection back.
+    A position includes the epoch, a number that increases with each new owner of the collection. An
+    instance won't take over a collection whose position has a higher epoch than its own. Markers
+    store the epoch, but events don't. So the position must keep the previous marker's epoch, or a
+    former owner could take the collection back.
     """
     marker, event = checkpoint(3, stream_seq=7, epoch=4), checkpoint(5, stream_seq=9)
     found = fenced_by_marker(marked(marker), marked(event))

@@ -52,10 +52,9 @@ def test_a_rewritten_marker_keeps_the_sequence_numbers_and_unknown_fields_of_the
 def test_the_final_marker_of_a_dropped_collection_gets_a_new_fence_and_keeps_unknown_fields():
     """When mnc stops watching a dropped collection, it writes a last marker, flagged `released`.
 
-    That marker is a copy of the previous one, including fields from newer versions of mnc. An
-    ordinary copy has the field `renews`, with the original's sequence number, so that a lane with
-    the original's fence can go on publishing. The last marker must omit that field, or a stalled
-    instance could wake up and publish its old batch.
+    That marker is a copy of the previous one, including fields from newer versions of mnc, but
+    without `renews`. That field holds an earlier marker's sequence number, and keeps it valid as
+    the fence. With `renews`, a stalled instance could wake up and publish its old batch.
     """
     payload = _stored(to_json({**_POSITION, **_UNKNOWN, "renews": 5})).encode_released(covers=70)
     assert payload == to_json({**_POSITION, **_UNKNOWN, "released": True, "covers": 70})

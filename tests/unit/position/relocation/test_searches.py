@@ -62,11 +62,11 @@ def test_discovery_in_a_database_resumes_from_this_connectors_latest_checkpoint(
 
 
 def test_discovery_across_databases_continues_from_this_connectors_previous_discovery():
-    """Discovery of new collections in all databases prefers this connector's earlier position.
+    """Discovery, the search for new collections, starts in all databases without a checkpoint.
 
-    Having no checkpoint yet, it continues where this connector's previous discovery stopped (5),
-    even if that covered only one database. If there was none, it continues from another connector's
-    discovery across all databases (7), but not from one in a single database (9).
+    It continues where this connector's previous discovery stopped (position 5), even if that
+    covered only one database. If there was none, it continues from another connector's discovery
+    across all databases (position 7), but not from one in a single database (position 9).
     """
     foreign = [
         Search(ALL_DATABASES, "theirs", False, token(7)),
