@@ -213,8 +213,10 @@ async def test_discovery_saves_its_position_periodically_while_it_finds_nothing(
     for _ in range(60):
         await world.run_for(1, lambda: world.oplog.tick(seconds=1))
     assert world.position == begun  # each run is shorter than the interval between saves
-    await world.run_for(60, lambda: world.oplog.tick(seconds=30))
-    assert world.position > begun
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(world.run_for, 60, lambda: world.oplog.tick(seconds=30))
+        await trio.sleep(59)
+        assert world.position > begun  # before the save at shutdown
     assert len(world.checkpoints.history()) - writes <= 6
 
 
