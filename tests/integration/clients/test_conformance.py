@@ -952,11 +952,11 @@ def test_superseded_versions_in_a_compacted_stream_are_not_reported_as_lost(link
 def test_discarding_a_dead_letter_that_was_already_read_is_not_reported_as_a_loss(
     unlinked, consume
 ):
-    """A client reads a dead letter, all dead letters are purged, and the client gets the next one.
+    """A client of dead letters reports no loss when they are purged, and gets the next one.
 
-    After such a purge of events, the client libraries would report a loss, because unread events
-    may be gone too. Operators routinely discard dead letters, so here the report would be a false
-    alarm. The test covers both a running client and one that resumes from a saved position.
+    If ordinary events were purged, it would report a loss, because unread events may be gone too.
+    But operators routinely discard dead letters, so for those the report would be a false alarm.
+    The test covers both a running client and one that resumes from a saved position.
     """
     unlinked.limit(subjects=["cs.>", "cs_position.*", "cs_deadletter.*"])
     publish_message(unlinked.nats.url, "cs_deadletter.users")
