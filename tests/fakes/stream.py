@@ -106,7 +106,7 @@ class FakeWriter:
     def last_event_seq(self, fence):
         """Return None, because the fake stream doesn't link events."""
 
-    def keep_marker(self):
+    def keep_marker(self, *, is_paused=False):
         """Renew nothing: lanes don't notice renewals."""
 
     def close(self):

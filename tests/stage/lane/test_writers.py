@@ -15,7 +15,7 @@ from mnc.errors import NatsRefusedError
 def calls(monkeypatch):
     """Record the calls of `keep_marker` and `close`, as pairs of a name and the writer."""
     calls = []
-    monkeypatch.setattr(FakeWriter, "keep_marker", lambda writer: calls.append(("keep", writer)))
+    monkeypatch.setattr(FakeWriter, "keep_marker", lambda it, **_: calls.append(("keep", it)))
     monkeypatch.setattr(FakeWriter, "close", lambda writer: calls.append(("close", writer)))
     return calls
 

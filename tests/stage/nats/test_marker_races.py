@@ -111,6 +111,31 @@ async def test_a_renewed_marker_does_not_hide_a_late_event_of_the_previous_owner
         assert numbered(await successor.read_position("users")) == (2, fence)
 
 
+@pytest.mark.parametrize("state", ["paused", "running", "resumed"])
+@virtual_time
+async def test_the_marker_before_a_lost_one_is_renewed_only_while_the_collection_is_paused(state):
+    """The stream loses a collection's last marker in a power failure, but keeps an earlier one.
+
+    A paused collection needs that marker to publish the lost events later, so it mustn't expire. A
+    running lane still has the lost marker's sequence number as its fence. A copy could get that
+    number, and the lane would then publish after a gap.
+    """
+    server = FakeNatsServer(unix_time)
+    async with _owner(server) as port:
+        stream = server.jetstream.streams["cs"]
+        earlier = await port.publish(batch_of(port, 1))
+        await port.publish(batch_of(port, 2, fence=earlier))
+        port.open("users").keep_marker(is_paused=state != "running")
+        if state == "resumed":
+            await port.read_position("users")
+        stream.lose_after(earlier)
+        for _ in range(2):
+            await trio.sleep(_MAX_AGE_S / 3)
+            await port.renew_markers()
+        assert stream.last_seq - earlier == (2 if state == "paused" else 0)
+        assert numbered(await port.read_position("users")) == (1, earlier)
+
+
 @virtual_time
 async def test_a_writer_does_not_reuse_cached_state_for_a_different_marker():
     """What an instance remembers of a collection is ignored once another instance has published.

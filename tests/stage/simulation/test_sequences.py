@@ -96,6 +96,10 @@ _SEQUENCES = {
         Setup(max_age_s=0),
         [Sleep(3), Write("quiet_0"), Sleep(0.1), LoseMessages(2)],
     ),
+    "the stream loses the last marker of a paused collection": (
+        Setup(max_age_s=120),
+        [Pause("quiet_0"), Sleep(4), LoseMessages(40)],
+    ),
 }
 
 
