@@ -30,6 +30,7 @@ from tests.stage.operator.steps import (
 from tests.stage.process import OWN_STREAM
 from tests.stage.single_instance import SingleInstance, watching
 
+from mnc.cli.requests import is_backfilled
 from mnc.errors import CheckpointError, CheckpointRefusedError, SourceError, SourceUnavailableError
 from mnc.lifecycle import Capturing
 from mnc.model import OPERATIONS_OF_COPIES, ClusterTime, Namespace
@@ -266,5 +267,7 @@ class Operator:
                 raise CheckpointRefusedError(state.rewind_error)
             case Resume():
                 return state.is_running
+            case Rewind() | Snapshot():
+                return is_backfilled(state)
             case _:
                 return not state.is_copying

@@ -1,6 +1,9 @@
 """Play one sequence again, and print what happens.
 
 python -m tests.stage.operator.replay SEED [--kind KIND] [--shorten]
+
+The order of the service's tasks depends on PYTHONHASHSEED. If a failure doesn't recur, try a few
+values of that variable, and keep the one that fails.
 """
 
 import click
