@@ -79,10 +79,8 @@ class _Collection(NamedTuple):
         """Insert a document, and return "stopped" or the first token of its message's subject."""
 
         def outcome():
-            # The reason alone is no proof: a collection that restarts still shows its last error.
-            stopped = (it for it in self.connector.collections() if it["state"] == "stopped")
             remedy = re.compile(rf"\.{self.name} .*(MONGO_ON_HISTORY_LOST|PUBLISH_ON_POISON)")
-            if any(remedy.search(it["reason"]) for it in stopped):
+            if any(map(remedy.search, self.connector.reasons())):
                 return "stopped"
             return next((it.subject.partition(".")[0] for it in self.messages()), None)
 
@@ -198,5 +196,7 @@ def test_a_setting_in_a_collections_section_applies_only_to_matching_collections
         forget(forgetful)
         connector = deployment.start()
         connector.wait_for_log("position.renewed")
+        # Until the collection captures again, /readyz still shows the error that it had.
+        wait_until(lambda: ".inside " not in str(connector.reasons()), what="its recovery")
     found = [row.observe(_Collection(deployment, connector, name)) for name in _NAMES]
     assert found == [row.inside, row.outside]
