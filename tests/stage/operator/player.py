@@ -339,6 +339,7 @@ class _Player:
             found = self._servers.streams[self._stream_of(name)].marker(name)
             if found is not None and found.marker.is_released:  # and is now listed by name
                 self.promises.move_without_marker(name)
+        self._note_abandoned({name: earlier[name] for name in moved})
         self._moving |= moved
         self._note_gone_while_moving()
         self._has_left_checkpoints = False
@@ -405,6 +406,12 @@ class _Player:
         if self._connector is not None:
             self._connector.stop()
         await self._ended.wait()
+
+    def _note_abandoned(self, left):
+        """Note the moves that are given up; `left` has the stream that each collection leaves."""
+        for name, stream in left.items():
+            if len(self._homes) > 1 and self._servers.streams[stream].marker(name) is None:
+                self.promises.abandon_move(name)
 
     async def _serve(self, connector):
         with self._running:

@@ -60,6 +60,8 @@ class Promises:
         self._may_skip = set()
         """The collections that may skip changes after a warning; see `move_without_marker`."""
         self._dropped_while_moving = set()
+        self._abandoned = set()
+        """The collections that have left a stream before they had a marker there."""
         self._left_released = set()
         """The collections that have moved after a release; see `move_after_release`."""
         self._first_start = None
@@ -155,6 +157,13 @@ class Promises:
         snapshot, or with a warning that names the period whose changes it may skip.
         """
         self._may_skip.add(name)
+
+    def abandon_move(self, name):
+        """Note that a move without the checkpoints is reverted before it has written a marker.
+
+        A second attempt may skip changes, after the warning `position.found_elsewhere`.
+        """
+        self._abandoned.add(name)
 
     def drop_while_moving(self, name):
         """Note that a collection is gone before discovery has found it after a move.
@@ -381,6 +390,15 @@ class Promises:
             messages = [it for stream in _OWN for it in self._messages(name, stream)]
             begun = [it.change for it in messages if it.operation == "snapshotBegin"]
             periods += [range(ResumeToken(it).cluster_time.seconds + 1) for it in begun]
+        if name in self._abandoned:
+            firsts = [self._streams[it].first_markers.get(name) for it in _OWN]
+            last_s = max((it.position.token.cluster_time.seconds for it in firsts if it), default=0)
+            periods += [
+                range(_seconds(log["since"]), last_s + 1)
+                for log in logs
+                if log["event"] == "position.found_elsewhere"
+                and log["collection"] == f"{DATABASE}.{name}"
+            ]
         if name in self._dropped_while_moving:
             periods += [range(it.stop) for it in searches]
         return periods

@@ -10,7 +10,18 @@ from datetime import datetime
 
 import pytest
 from tests.stage.operator.player import run
-from tests.stage.operator.steps import Drop, Pause, Resume, Rewind, Sleep, Start, Stop, Write
+from tests.stage.operator.steps import (
+    Calls,
+    Drop,
+    Kill,
+    Pause,
+    Resume,
+    Rewind,
+    Sleep,
+    Start,
+    Stop,
+    Write,
+)
 
 _NAMES = Start(snapshots=False)
 _GLOBS = replace(_NAMES, selection="globs")
@@ -69,6 +80,42 @@ def test_the_rewind_suggested_by_a_warning_recovers_skipped_changes(before, afte
     repaired = run([*steps, _rewind_for(warning), Sleep(9)])
     assert not repaired.broken
     assert len(_inserts(repaired, after, _WAITING)) == 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("selection", ["names", "globs", "all databases"])
+def test_a_move_that_is_interrupted_reverted_and_repeated_skips_nothing_silently(selection):
+    """A paused collection moves to another stream and checkpoint database, and mnc is killed.
+
+    It then runs with the previous stream, and moves again. Wherever the kill comes, the insert from
+    the pause is published, or a warning has the `mnc rewind` command that publishes it.
+    """
+    before = replace(_NAMES, selection=selection)
+    after = replace(before, stream="payments", home="office")
+    paused = [before, *_PUBLISH, Pause("users"), Sleep(4), *_STOP, Write("users", _WAITING)]
+    warned = 0
+    for calls in range(0, 60, 6):
+        reverted = [Sleep(3), after, Calls(calls), Kill(), replace(after, stream="cs"), Sleep(5)]
+        steps = [*paused, *reverted, *_STOP, after, Sleep(5), Resume("users"), Sleep(5)]
+        outcome = run(steps)
+        assert not outcome.broken
+        for warning in _warnings(outcome, "position.found_elsewhere"):
+            assert warning["collection"] == "test.users"
+            assert "`mnc rewind " in warning["remedy"]
+            assert not _inserts(outcome, after, _WAITING)
+            # The warning names the start of the pause, which is less than 35 seconds ago.
+            outcome, warned = run([*steps, Rewind("users", 35), Sleep(9)]), warned + 1
+        assert len(_inserts(outcome, after, _WAITING)) == 1
+    assert 0 < warned < 10
+
+
+def test_a_collection_that_is_recreated_after_a_move_causes_no_warning_about_its_old_position():
+    """It was dropped just before the move, so the previous stream still has its marker."""
+    after = replace(_GLOBS, stream="payments")
+    dropped = [_GLOBS, *_PUBLISH, Drop("users"), Sleep(4), *_STOP]
+    outcome = run([*dropped, after, Sleep(9), Write("users", _WAITING), Sleep(9)])
+    assert len(_inserts(outcome, after, _WAITING)) == 1
+    assert not _warnings(outcome, "position.found_elsewhere")
 
 
 def test_switching_from_a_glob_to_names_soon_after_a_drop_warns_of_skipped_changes():
