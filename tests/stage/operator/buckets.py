@@ -39,6 +39,10 @@ class Generations:
         """Note that the checkpoints are gone. Without them, lost messages can't be detected."""
         self._outdated.clear()
 
+    def delete_checkpoint(self, name):
+        """Like `leave_checkpoints`, for one checkpoint that is deleted by hand."""
+        self._outdated.pop(name, None)
+
     def check(self, stream, name, *, has_harm, may_rebuild):
         """Yield what is wrong with the generation of a collection in its present stream.
 

@@ -202,6 +202,7 @@ class _Player:
             case do.Forget(name):
                 if name in self._tokens.collections(self._stream_of):
                     self.promises.forget(name)
+                    self.promises.generations.delete_checkpoint(name)
                     self._tokens.remove(self._stream_of(name), name)
                     if self._servers.streams[self._stream_of(name)].marker(name) is None:
                         self.promises.suspect_data_loss()
