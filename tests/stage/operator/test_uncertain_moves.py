@@ -13,6 +13,7 @@ from tests.stage.operator.player import run
 from tests.stage.operator.steps import (
     Calls,
     Drop,
+    Expire,
     Kill,
     Pause,
     Resume,
@@ -107,6 +108,28 @@ def test_a_move_that_is_interrupted_reverted_and_repeated_skips_nothing_silently
             outcome, warned = run([*steps, Rewind("users", 35), Sleep(9)]), warned + 1
         assert len(_inserts(outcome, after, _WAITING)) == 1
     assert 0 < warned < 10
+
+
+def test_a_change_of_the_stream_after_an_interrupted_move_warns_of_skipped_changes():
+    """The checkpoint database changes, and mnc stops before it has followed the marker.
+
+    The oplog is too short for discovery, the search for new collections, to go back. So the new
+    checkpoint has the current time, and the next stream inherits that.
+    """
+    before = replace(_NAMES, selection="all databases")
+    interrupted = replace(before, home="office")
+    first = [Write("users", 0), before, Expire(5), Sleep(1), Kill(), Write("users", _WAITING)]
+    after = replace(interrupted, stream="payments")
+    skipped = 0
+    for calls in range(12, 28, 2):
+        steps = [*first, interrupted, Calls(calls), Stop(), after, Sleep(2)]
+        outcome = run(steps)
+        assert not outcome.broken
+        if not _inserts(outcome, interrupted, _WAITING) + _inserts(outcome, after, _WAITING):
+            assert "of any collection" in _warnings(outcome, "discovery.uncertain")[0]["reason"]
+            assert _inserts(run([*steps, Rewind("users", 4), Sleep(9)]), after, _WAITING)
+            skipped += 1
+    assert skipped
 
 
 def test_a_collection_that_is_recreated_after_a_move_causes_no_warning_about_its_old_position():
