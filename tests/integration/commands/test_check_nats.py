@@ -152,6 +152,22 @@ def test_check_warns_about_risky_settings_of_an_existing_stream_without_changing
         assert said in checked.text("NATS", check)
 
 
+def test_check_warns_about_interest_retention_until_the_stream_has_limits_retention(settings):
+    """A consumer of the events doesn't make such a stream keep dead letters or markers."""
+    url, stream = settings["NATS_SERVER_URL"], settings["NATS_STREAM_NAME"]
+    week_ns = 7 * 86_400 * 10**9
+    made = create_stream(
+        url, stream, subjects=[f"{stream}.>"], retention="interest", max_age=week_ns
+    )
+    config = {"durable_name": "app", "ack_policy": "explicit", "filter_subject": f"{stream}.>"}
+    ask_jetstream(url, f"CONSUMER.CREATE.{stream}.app", {"stream_name": stream, "config": config})
+    checked = run_check(settings, "--json")
+    assert checked.level("NATS", "limits") == "warning"
+    assert "drops dead letters" in checked.text("NATS", "limits")
+    ask_jetstream(url, f"STREAM.UPDATE.{stream}", made["config"] | {"retention": "limits"})
+    assert run_check(settings, "--json").level("NATS", "limits") == "ok"
+
+
 def test_check_fails_if_the_account_requires_a_stream_size_limit_and_none_is_set(
     settings, start_own_nats
 ):

@@ -42,7 +42,9 @@ would also stop the moves that lose nothing, so `uncertainty` reports the period
 It also warns of two cases with unchanged checkpoints. Discovery inherits no position for a dropped
 collection that changes its stream before it is released. And a collection that is listed by name
 while its released marker is still in the stream begins now, like a forgotten one.
-`planner` warns if a move was interrupted, reverted and repeated, which can skip changes too.
+
+Changes can also be skipped if a move is interrupted and the stream's name then changes again. The
+warning is `position.found_elsewhere`, or `discovery.uncertain` if discovery has started over.
 
 Pauses
 ------
