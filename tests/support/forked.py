@@ -22,9 +22,15 @@ import sys
 from contextlib import suppress
 from functools import cache
 from pkgutil import resolve_name
+from tempfile import TemporaryFile
 
 CONSTANTS = "TEST_CONSTANTS"
 """The variable with constants of `mnc` to replace, as JSON; see `tests.support.timers`."""
+
+_LIBC = ctypes.CDLL(None, use_errno=True)
+
+_PIDFD_OPEN = 434
+"""A system call of Linux. Pythons built for an old glibc, such as conda's, lack `os.pidfd_open`."""
 
 _SET_CHILD_SUBREAPER = 36
 """An option of prctl, from linux/prctl.h."""
@@ -56,7 +62,8 @@ class ForkedProcess:
     def wait(self, timeout=None):
         """Wait for the process to exit, and return its code. Raises subprocess.TimeoutExpired."""
         if self.poll() is None:
-            ended = os.pidfd_open(self.pid)
+            ended = _LIBC.syscall(_PIDFD_OPEN, self.pid, 0)
+            assert ended >= 0, f"pidfd_open: {os.strerror(ctypes.get_errno())}"
             try:
                 select.select([ended], [], [], timeout)
             finally:
@@ -98,18 +105,19 @@ def run_mnc(*arguments, env, timeout_s=60):
 
     Its output is searched for leaks.
     """
-    outputs = [os.memfd_create(name) for name in ("output", "errors")]
     environ = {"PATH": os.environ["PATH"], **env}
-    process = ForkedProcess(arguments, env=environ, output=outputs[0], errors=outputs[1])
-    try:
-        code = process.wait(timeout_s)
-    finally:
-        process.kill()
-    texts = []
-    for output in outputs:
-        with open(output, encoding="utf-8") as file:  # noqa: PTH123 - it has no path
-            file.seek(0)
-            texts.append(file.read())
+    with (
+        TemporaryFile("w+", encoding="utf-8") as out,
+        TemporaryFile("w+", encoding="utf-8") as errors,
+    ):
+        process = ForkedProcess(arguments, env=environ, output=out.fileno(), errors=errors.fileno())
+        try:
+            code = process.wait(timeout_s)
+        finally:
+            process.kill()
+        out.seek(0)
+        errors.seek(0)
+        texts = out.read(), errors.read()
     _check_leaks(arguments, env, *texts)
     return subprocess.CompletedProcess(arguments, code, *texts)
 
@@ -130,7 +138,7 @@ def _server(python_path):
 
     `python_path` may point to another version of `mnc`.
     """
-    ctypes.CDLL(None, use_errno=True).prctl(_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
+    _LIBC.prctl(_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
     here, there = socket.socketpair()
     with there:
         server = subprocess.Popen(
