@@ -4,6 +4,8 @@ These are exit codes, piped output, JSON, metrics, and the types of fields in th
 puts a cluster of two instances into a steady state that fills as many fields as possible: one
 collection has a dead letter, one is paused, and one has a slow snapshot and its own stream. It
 always asks both instances, so that it doesn't matter which of them owns a collection.
+
+Only record an item that a step causes and waits for. Any other item depends on the run's timing.
 """
 
 import json
@@ -77,6 +79,7 @@ class Scenario:
         self.interface = Interface()
         self._deployment = deployment
         self._folder = folder
+        self._config = folder / "mnc.toml"
         self._instances = []
 
     def play(self):
@@ -88,6 +91,7 @@ class Scenario:
         for instance in self._instances:
             self._ask(instance)
         self._handle_dead_letters()
+        self._cause_a_warning()
         self._fail()
         self._use_up()
 
@@ -102,9 +106,8 @@ class Scenario:
         self._run("pause users", case="not watched yet")
         self._run("pause unknown", case="not in the settings")
         self._run("migrate", prose_from=2)
-        config = self._folder / "mnc.toml"
-        config.write_text('[[collections]]\nmatch = "orders"\nnats_stream_name = "orders"\n')
-        self._deployment.settings["MNC_CONFIG"] = str(config)
+        self._config.write_text('[[collections]]\nmatch = "orders"\nnats_stream_name = "orders"\n')
+        self._deployment.settings["MNC_CONFIG"] = str(self._config)
         self._run("config --json")
         self._run("migrate", case="several streams")
 
@@ -180,6 +183,10 @@ class Scenario:
             for path in ("/page.css", "/page.js", "/actions.js", "/metrics"):
                 self._note_http(client.get(path))
             self._note_http(client.post("/sign-out", json={}))
+        wait_until(
+            lambda: "mnc_problem_subjects{" in instance.get("/metrics").text,
+            what="the dead letters among the metrics of problems",
+        )
         self._note_metrics(instance.get("/metrics").text)
 
     def _handle_dead_letters(self):
@@ -188,6 +195,15 @@ class Scenario:
         self._run("dead-letters retry --all", case="one fails again")
         self._run("dead-letters discard --all")
         self._run("dead-letters discard --all --json")
+
+    def _cause_a_warning(self):
+        """Change a setting that needs a restart: a problem of an instance, not of a collection."""
+        edited = self._config.with_suffix(".new")
+        edited.write_text(f"publish_max_inflight_batches = 3\n{self._config.read_text()}")
+        edited.replace(self._config)
+        for instance in self._instances:
+            instance.wait_for_log("settings.need_restart")
+            self._note_http(instance.get("/status"))
 
     def _fail(self):
         """Let a lane fail, because its stream rejects large events, and stop the instances."""
