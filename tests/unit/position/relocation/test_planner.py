@@ -25,7 +25,7 @@ import mnc.position.relocation
 from mnc.errors import CheckpointRefusedError, CheckpointUnavailableError, NatsRefusedError
 from mnc.model import UNKNOWN_QUERY
 from mnc.position.inputs import Stored
-from mnc.position.model import Position, StreamPosition
+from mnc.position.model import Marker, Position, StreamPosition
 from mnc.position.plan import (
     Adoption,
     CreateCheckpoint,
@@ -423,6 +423,34 @@ _OTHER_STREAMS = {
     ),
 }
 
+# An interrupted move has left `_NEW`, and the collection has run in the stream "old" since.
+_RETURNED = marker_at(at(5), **_SAME_NAME)
+_RETURNED_AT_3 = _others(_in("old", at(3)))
+
+_REPEATED_MOVES = {
+    "a repeated move reports the changes that it skips after the previous stream's marker": Row(
+        _NEW,
+        _settles(ReportMarkerElsewhere("old", Marker(position=at(5)))),
+        _RETURNED_AT_3 | _found(_RETURNED) | _HAS_5,
+        _SAME_NAME,
+    ),
+    "a repeated move skips nothing if the previous stream's checkpoint has caught up": Row(
+        _NEW, _settles(), _others(_in("old", at(8))) | _found(_RETURNED), _SAME_NAME
+    ),
+    "a released marker in the previous stream isn't reported as a repeated move": Row(
+        _NEW, _settles(), _RETURNED_AT_3 | _found(replace(_RETURNED, is_released=True)), _SAME_NAME
+    ),
+    "another connector that lags behind isn't reported as a repeated move": Row(
+        _NEW,
+        _settles(),
+        _others(_in("old", at(3), connector="other")) | _found(marker_at(at(5), connector="other")),
+        _SAME_NAME,
+    ),
+    "a repeated move suggests no rewind to a position that has left the oplog": Row(
+        _NEW, _settles(), _RETURNED_AT_3 | _found(_RETURNED) | history(5, loss=LOST), _SAME_NAME
+    ),
+}
+
 _RELEASES_HERE, _ALL_RELEASES = ReleaseMarkers(False), ReleaseMarkers(True)
 _RELEASED = marker_at(at(5), checkpoints_id="earlier", is_released=True)
 _BEFORE_RELEASE = Stored(None, saved_at(at(3)))
@@ -463,7 +491,7 @@ _RELEASES = {
 }
 
 _CHECKPOINTS = _NEW_OR_MOVED | _MISSING_CHECKPOINTS | _PAUSES
-_ROWS = _CHECKPOINTS | _OTHER_STREAMS | _RELEASES
+_ROWS = _CHECKPOINTS | _OTHER_STREAMS | _REPEATED_MOVES | _RELEASES
 
 
 def _planned(planner, row):
