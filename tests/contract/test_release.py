@@ -58,6 +58,21 @@ async def test_a_leader_that_missed_a_cleanup_of_dropped_collections_cannot_adva
     assert await store.discovery.load_release(_DISCOVERY) == record
 
 
+async def test_a_release_gives_the_checkpoint_collection_an_id_if_it_has_none(mongo_store):
+    """A checkpoint collection that is dropped while mnc runs comes back without its random id.
+
+    The stream records each release with that id. If it were missing, mnc wouldn't warn when a later
+    switch to another checkpoint collection skips or repeats the changes of a dropped collection.
+    """
+    store, record = mongo_store.store(), _record(5)
+    await store.discovery.save_position(_DISCOVERY, token(4), last=None)
+    assert await store.identity() is None
+    assert await store.discovery.save_release(_DISCOVERY, record, last=None)
+    assert (identity := await store.identity()) is not None
+    assert await store.discovery.save_release(_DISCOVERY, _record(8), last=record)
+    assert await store.identity() == identity
+
+
 async def test_the_release_record_is_cached_until_it_changes(mongo_store):
     """The "release record", a list of watched collections, is downloaded only when it has changed.
 

@@ -13,6 +13,7 @@ from tests.stage.operator.player import run
 from tests.stage.operator.steps import (
     Calls,
     Drop,
+    DropDatabase,
     Expire,
     Kill,
     Pause,
@@ -31,6 +32,8 @@ _MOVED = replace(_GLOBS, stream="payments", home="office")
 _STOP = (Stop(), Sleep(2))
 _PUBLISH = (Sleep(4), Write("users", 0), Sleep(4))
 _RELEASE = (*_PUBLISH, Drop("users"), Sleep(45))
+_RELEASE_WITH_DATABASE = (*_PUBLISH, DropDatabase(), Sleep(45))
+"""Also drops the checkpoint collection, which the running connector then writes again."""
 _RECENT_RELEASE = (*_PUBLISH, Drop("users"), Sleep(18))
 """Ends before the collection's marker has expired."""
 _WAITING = 7
@@ -67,13 +70,14 @@ def _inserts(outcome, start, document):
         ),
     ],
 )
-def test_the_rewind_suggested_by_a_warning_recovers_skipped_changes(before, after, event):
+@pytest.mark.parametrize("drop", [_RELEASE, _RELEASE_WITH_DATABASE], ids=["collection", "database"])
+def test_the_rewind_suggested_by_a_warning_recovers_skipped_changes(before, after, event, drop):
     """A dropped collection is recreated while mnc is down, and several settings change at once.
 
     mnc skips the new insert and logs a warning with a `mnc rewind` command, which publishes the
     insert. The next start doesn't repeat the warning.
     """
-    steps = [before, *_RELEASE, *_STOP, Write("users", _WAITING), Sleep(9), after, Sleep(5)]
+    steps = [before, *drop, *_STOP, Write("users", _WAITING), Sleep(9), after, Sleep(5)]
     outcome = run([*steps, *_STOP, after])
     assert not outcome.broken
     assert not _inserts(outcome, after, _WAITING)
@@ -214,6 +218,20 @@ def test_duplicates_after_switching_back_to_an_old_checkpoint_database_cause_a_w
     assert first.change == second.change
     (warning,) = _warnings(outcome, "position.uncertain")
     assert warning["collection"] == "test.users"
+    assert "are published again" in warning["reason"]
+
+
+def test_duplicates_cause_a_warning_if_the_checkpoints_were_dropped_with_the_collection():
+    """The database with both `users` and the checkpoints is dropped while mnc runs.
+
+    MONGO_URI then returns to a database with an outdated checkpoint, so an insert is repeated.
+    """
+    earlier = replace(_GLOBS, home="office")
+    steps = [earlier, Sleep(4), Write("users", 1), Sleep(4), *_STOP]
+    outcome = run([*steps, _GLOBS, *_RELEASE_WITH_DATABASE, *_STOP, earlier])
+    assert not outcome.broken
+    assert len(_inserts(outcome, earlier, 0)) == 2
+    (warning,) = _warnings(outcome, "position.uncertain")
     assert "are published again" in warning["reason"]
 
 

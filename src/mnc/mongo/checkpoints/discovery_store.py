@@ -178,6 +178,10 @@ class DiscoveryStore:
 
         Returns False if another instance has stored another record or a later position.
         """
+        # After a drop, running lanes recreate the checkpoint collection without an id. The release
+        # marker needs that id, or a later move to other checkpoints couldn't be recognised.
+        if checkpoints_id_in(await self._collection.find([STORE_KEY])) is None:
+            await self._collection.create_id()
         query = {"_id": self._collection.key(discovery), "token": {"$lte": record.token.data}}
         fields = self._discovery_fields(record.token, record)
         update = {"$set": fields | {RELEASE: own_documents.release_fields(record)}}
