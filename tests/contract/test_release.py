@@ -14,6 +14,7 @@ from tests.contract.stores import TOKENS_COLLECTION
 from tests.fakes.values import NAMESPACE, checkpoint, ns, token
 from tests.support.jetstream import publish_message
 
+from mnc.config import Selection
 from mnc.encode.subject import StreamSubjects
 from mnc.errors import FenceLostError
 from mnc.model import ALL_DATABASES, DISCOVERY_NAME, Namespace
@@ -24,6 +25,7 @@ from mnc.position.model import Marker, Position
 from mnc.position.release import ReleaseRecord
 
 _DISCOVERY = Namespace(database=NAMESPACE.database, collection=DISCOVERY_NAME)
+_GLOBS = Selection.of(["*"], database=NAMESPACE.database)
 
 
 def _record(number):
@@ -48,12 +50,12 @@ async def test_a_leader_that_missed_a_cleanup_of_dropped_collections_cannot_adva
     recreated, saving that discovery's position would skip the collection's first events.
     """
     store, record = mongo_store.store(), _record(5)
-    assert await store.discovery.save_position(_DISCOVERY, token(4), last=None)
+    assert await store.discovery.save_position(_DISCOVERY, token(4), _GLOBS, last=None)
     assert not await store.discovery.save_release(_DISCOVERY, _record(3), last=None)
     assert await store.discovery.save_release(_DISCOVERY, record, last=None)
-    assert not await store.discovery.save_position(_DISCOVERY, token(9), last=None)
+    assert not await store.discovery.save_position(_DISCOVERY, token(9), _GLOBS, last=None)
     assert not await store.discovery.save_release(_DISCOVERY, _record(9), last=_record(3))
-    assert await store.discovery.save_position(_DISCOVERY, token(6), last=record)
+    assert await store.discovery.save_position(_DISCOVERY, token(6), _GLOBS, last=record)
     assert (await store.load(_DISCOVERY)).position.token == token(6)
     assert await store.discovery.load_release(_DISCOVERY) == record
 
@@ -65,7 +67,7 @@ async def test_a_release_gives_the_checkpoint_collection_an_id_if_it_has_none(mo
     switch to another checkpoint collection skips or repeats the changes of a dropped collection.
     """
     store, record = mongo_store.store(), _record(5)
-    await store.discovery.save_position(_DISCOVERY, token(4), last=None)
+    await store.discovery.save_position(_DISCOVERY, token(4), _GLOBS, last=None)
     assert await store.identity() is None
     assert await store.discovery.save_release(_DISCOVERY, record, last=None)
     assert (identity := await store.identity()) is not None
@@ -80,10 +82,10 @@ async def test_the_release_record_is_cached_until_it_changes(mongo_store):
     lanes consults the list when it starts, so downloading it every time would slow down the start.
     """
     store, other, record = mongo_store.store(), mongo_store.store(), _record(5)
-    await other.discovery.save_position(_DISCOVERY, token(4), last=None)
+    await other.discovery.save_position(_DISCOVERY, token(4), _GLOBS, last=None)
     assert await other.discovery.save_release(_DISCOVERY, record, last=None)
     first = await store.discovery.load_release(_DISCOVERY)
-    assert await other.discovery.save_position(_DISCOVERY, token(6), last=record)
+    assert await other.discovery.save_position(_DISCOVERY, token(6), _GLOBS, last=record)
     assert await store.discovery.load_release(_DISCOVERY) is first
     assert await other.discovery.save_release(_DISCOVERY, _record(8), last=record)
     assert await store.discovery.load_release(_DISCOVERY) == _record(8)
@@ -126,7 +128,7 @@ async def test_a_delayed_cleanup_keeps_the_checkpoint_of_a_recreated_collection(
     await store.create_found(NAMESPACE, checkpoint(1, stream_seq=0), after=None)
     await store.create_found(NAMESPACE, checkpoint(6, stream_seq=0), after=record)
     await store.create_found(NAMESPACE, checkpoint(7, stream_seq=0), after=record)
-    await store.discovery.save_position(_DISCOVERY, token(4), last=None)
+    await store.discovery.save_position(_DISCOVERY, token(4), _GLOBS, last=None)
     assert await store.discovery.save_release(_DISCOVERY, record, last=None)
     await store.discovery.remove_obsolete(NAMESPACE, record)
     assert (await store.load(NAMESPACE)).position.token == token(6)
@@ -143,7 +145,7 @@ async def test_a_delayed_cleanup_keeps_the_checkpoint_of_a_collection_that_is_wa
     Without the checkpoint, the collection's next start would begin at the present and skip changes.
     """
     store, outdated = mongo_store.store(), _record(5)
-    await store.discovery.save_position(_DISCOVERY, token(4), last=None)
+    await store.discovery.save_position(_DISCOVERY, token(4), _GLOBS, last=None)
     assert await store.discovery.save_release(_DISCOVERY, outdated, last=None)
     current = replace(_record(8), kept=frozenset([NAMESPACE]))
     assert await store.discovery.save_release(_DISCOVERY, current, last=outdated)
@@ -161,7 +163,7 @@ async def test_the_cleanup_of_a_dropped_collection_keeps_a_checkpoint_with_a_pau
     """
     store, record = mongo_store.store(), _record(5)
     await store.create(NAMESPACE, checkpoint(1, stream_seq=0))
-    await store.discovery.save_position(_DISCOVERY, token(4), last=None)
+    await store.discovery.save_position(_DISCOVERY, token(4), _GLOBS, last=None)
     assert await store.discovery.save_release(_DISCOVERY, record, last=None)
     requests = MongoRequests(
         mongo_connection, collection=TOKENS_COLLECTION, stream_of=lambda _: "cs"

@@ -138,12 +138,13 @@ class DiscoveryState:
 
         Raises CheckpointError, including when another instance has stored a newer release record.
         """
-        if await self.store.discovery.save_position(self._own, self.reached, last=self.record):
+        save_position = self.store.discovery.save_position
+        if await save_position(self._own, self.reached, self.selection, last=self.record):
             return
         if self.record is not None and await self.store.load(self._own) is None:
             # The checkpoint collection was dropped. Write the release record again, or released
             # collections would be discovered once more.
-            await self.store.create(self._own, checkpoint_at(self.reached))
+            await save_position(self._own, self.reached, self.selection, last=None)
             if await self.store_record(self.known, last=None):
                 return
         raise CheckpointUnavailableError(

@@ -256,3 +256,21 @@ def test_changing_one_setting_at_a_time_loses_nothing_and_logs_no_warning(change
     assert not outcome.broken
     assert len(_inserts(outcome, after, _WAITING)) == 1
     assert not _warnings(outcome)
+
+
+@pytest.mark.parametrize("earlier", [(), _RELEASE], ids=["first drop", "after a release"])
+@pytest.mark.parametrize("stream", ["cs", "payments"])
+def test_replacing_a_glob_by_names_loses_nothing_after_the_checkpoints_were_dropped(
+    earlier, stream
+):
+    """The database with the checkpoints is dropped while mnc runs, so mnc writes them again.
+
+    Later, the collection `test` is created while mnc is down, and is then listed by name. It must
+    begin where mnc stopped looking for the glob's collections, not at the restart.
+    """
+    after = replace(_NAMES, stream=stream)
+    dropped = [_GLOBS, *earlier, *_RELEASE_WITH_DATABASE, *_STOP]
+    outcome = run([*dropped, Write("test", _WAITING), Sleep(9), after, Sleep(5)])
+    assert not outcome.broken
+    assert [it.document for it in outcome.messages[stream, "test"]].count(str(_WAITING)) == 1
+    assert not _warnings(outcome)

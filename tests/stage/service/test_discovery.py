@@ -255,8 +255,9 @@ async def test_discovery_resumes_from_the_markers_after_the_checkpoints_were_dro
     first = world.oplog.write("orders_1")
     if has_neighbour:
         own = Namespace(database=DATABASE, collection=DISCOVERY_NAME)
+        globs = Selection.of(world.entries, database=DATABASE)
         await world.checkpoints.store("other").discovery.save_position(
-            own, await world.oplog.current_token(), last=None
+            own, await world.oplog.current_token(), globs, last=None
         )
     await world.run_for(2)
     assert world.positions["orders_1"] < first

@@ -91,7 +91,7 @@ class DiscoveryStore:
 
     async def note_search(self, discovery: Namespace, selection: Selection) -> None:
         """Store the globs that a discovery applies from its saved position on."""
-        search = {"included": list(selection.included), "excluded": list(selection.excluded)}
+        search = _search_of(selection)
         for document in await self._collection.find([self._collection.key(discovery)]):
             if (earlier := document.get(SEARCH)) != search:
                 fields: CheckpointDocument = {SEARCH: search}
@@ -153,15 +153,23 @@ class DiscoveryStore:
         return None
 
     async def save_position(
-        self, discovery: Namespace, reached: ResumeToken, *, last: ReleaseRecord | None
+        self,
+        discovery: Namespace,
+        reached: ResumeToken,
+        selection: Selection,
+        *,
+        last: ReleaseRecord | None,
     ) -> bool:
         """Advance the position of a discovery, provided that `last` is still its release record.
 
         Returns False if another record is stored. If `last` is None and the document is missing, it
-        is created again.
+        is created again, with the globs of `selection`.
         """
         query = {"_id": self._collection.key(discovery), "token": {"$lt": reached.data}}
-        update = {"$set": self._discovery_fields(reached, last)}
+        update = {
+            "$set": self._discovery_fields(reached, last),
+            "$setOnInsert": {SEARCH: _search_of(selection)},
+        }
         await self._collection.apply(
             UpdateOne(query | _has_record(last), update, upsert=last is None)
         )
@@ -231,6 +239,11 @@ class DiscoveryStore:
 def found_before(record: ReleaseRecord) -> Mapping[str, object]:
     """Return a query for the checkpoints that are obsolete if `record` covers their collection."""
     return {"$or": [{FOUND_AFTER: None}, {FOUND_AFTER: {"$lt": record.token.data}}]}
+
+
+def _search_of(selection: Selection) -> Mapping[str, object]:
+    """Return the value of the field SEARCH."""
+    return {"included": list(selection.included), "excluded": list(selection.excluded)}
 
 
 def _has_record(record: ReleaseRecord | None) -> dict[str, object]:
