@@ -359,7 +359,7 @@ class Promises:
             for stream in self._streams:
                 is_current = stream == stream_of(name)
                 self._check_changes(name, stream, skipped, repeated, is_current=is_current)
-                self._check_enclosed(name, stream)
+                self._check_enclosed(name, stream, repeated)
                 self._check_requested(name, stream, is_released=name in released(logs))
 
     def check_ready(self, stream_of, logs, *, unknown):
@@ -508,13 +508,16 @@ class Promises:
         if once != sorted(once):
             self.broken.append(f"{stream} has the changes of {name} in another order")
 
-    def _check_enclosed(self, name, stream):
-        """Check that each `snapshotEnd` follows a `snapshotBegin`."""
+    def _check_enclosed(self, name, stream, repeated):
+        """Check that each `snapshotEnd` follows a `snapshotBegin`.
+
+        The `repeated` periods, which a warning announces, may begin in the middle of a snapshot.
+        """
         if self._is_purged:
             return
         is_open = False
         for it in self._messages(name, stream):
-            if it.operation == "snapshotEnd" and not is_open:
+            if it.operation == "snapshotEnd" and not is_open and not _is_in(repeated, it.change):
                 self.broken.append(f"{stream} has a snapshotEnd of {name} without snapshotBegin")
             if it.operation in {"snapshotBegin", "snapshotEnd"}:
                 is_open = it.operation == "snapshotBegin"

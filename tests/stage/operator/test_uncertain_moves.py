@@ -7,6 +7,7 @@ marker expires.
 
 from dataclasses import replace
 from datetime import datetime
+from itertools import pairwise
 
 import pytest
 from tests.stage.operator.player import run
@@ -20,6 +21,7 @@ from tests.stage.operator.steps import (
     Resume,
     Rewind,
     Sleep,
+    Snapshot,
     Start,
     Stop,
     Write,
@@ -231,6 +233,23 @@ def test_duplicates_cause_a_warning_if_the_checkpoints_were_dropped_with_the_col
     outcome = run([*steps, _GLOBS, *_RELEASE_WITH_DATABASE, *_STOP, earlier])
     assert not outcome.broken
     assert len(_inserts(outcome, earlier, 0)) == 2
+    (warning,) = _warnings(outcome, "position.uncertain")
+    assert "are published again" in warning["reason"]
+
+
+def test_an_outdated_checkpoint_repeats_the_end_of_its_snapshot_with_a_warning():
+    """MONGO_URI changes during a snapshot, and changes back after the collection was dropped.
+
+    The old checkpoint finishes the snapshot a second time. A sink still ends up equal to MongoDB.
+    """
+    earlier, later = Start(selection="globs", home="office"), Start(selection="globs")
+    steps = [earlier, Sleep(4), Write("users", 1, 20), Sleep(4)]
+    steps += [Snapshot("users", documents_per_s=1), Sleep(8), *_STOP]
+    outcome = run([*steps, later, Sleep(30), *_RELEASE, *_STOP, earlier])
+    assert not outcome.broken
+    operations = [it.operation for it in outcome.messages["cs", "users"]]
+    boundaries = [it for it in operations if it in {"snapshotBegin", "snapshotEnd"}]
+    assert ("snapshotEnd", "snapshotEnd") in pairwise(boundaries)
     (warning,) = _warnings(outcome, "position.uncertain")
     assert "are published again" in warning["reason"]
 
