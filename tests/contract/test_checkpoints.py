@@ -150,6 +150,16 @@ async def test_the_store_returns_a_collections_checkpoints_for_all_other_streams
     assert found == {stream: it.position for stream, it in saved.items()}
 
 
+async def test_a_checkpoint_for_another_stream_is_provisional_until_it_records_a_marker(
+    mongo_store,
+):
+    """A start that was interrupted leaves such a checkpoint, which mustn't hide an older marker."""
+    await mongo_store.store("interrupted").create(NAMESPACE, checkpoint(5, stream_seq=0))
+    await mongo_store.store("used").save(NAMESPACE, checkpoint(5, stream_seq=1))
+    found = await mongo_store.store("cs").other_checkpoints(NAMESPACE)
+    assert {it.stream: it.is_provisional for it in found} == {"interrupted": True, "used": False}
+
+
 async def test_listing_the_checkpoints_of_other_streams_tolerates_damaged_ones(
     mongo_store, mongo_client, database
 ):

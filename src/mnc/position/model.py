@@ -12,7 +12,15 @@
 from dataclasses import dataclass, fields, replace
 from typing import NamedTuple, Self
 
-from mnc.model import SINGLE_INSTANCE, Backfill, ClusterTime, Epoch, ResumeToken, StreamSeq
+from mnc.model import (
+    NO_MESSAGE,
+    SINGLE_INSTANCE,
+    Backfill,
+    ClusterTime,
+    Epoch,
+    ResumeToken,
+    StreamSeq,
+)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -310,6 +318,15 @@ class SavedCheckpoint:
     token. It shows that this checkpoint is newer than the release, and therefore not obsolete."""
     extended_from: ResumeToken | None = None
     """The token that was saved, if an `Extension` has moved `position` beyond it."""
+
+    @property
+    def is_provisional(self) -> bool:
+        """Whether the checkpoint has never recorded a marker or a release.
+
+        A first checkpoint is stored before the markers are searched, often with the current time.
+        So its position doesn't prove that the earlier changes are published anywhere.
+        """
+        return self.stream_seq == NO_MESSAGE and self.found_after is None
 
     @property
     def saved_token(self) -> ResumeToken:

@@ -48,8 +48,6 @@ _ENDS = {do.Pause: (do.Resume,), do.Resume: (do.Pause,), do.Cancel: (do.Rewind, 
 class _Player:
     def __init__(self, servers, note):
         self._note = note
-        self._moved_at = {}
-        """Each stream's last sequence number when the checkpoints last moved."""
         self._servers = servers
         self._source = servers.source
         self._started_s = self._source.now.seconds
@@ -348,7 +346,6 @@ class _Player:
         self._has_left_checkpoints = False
         if not is_at_home:
             self._switch_checkpoints(moved)
-            self._moved_at = {name: it.back_up()[1] for name, it in self._servers.streams.items()}
         for name in moved & released(self._logs):
             self.promises.move_after_release(name)
         self._homes.add(start.home)
@@ -414,8 +411,7 @@ class _Player:
     def _note_abandoned(self, left):
         """Note the moves that are given up; `left` has the stream that each collection leaves."""
         for name, stream in left.items():
-            found = self._servers.streams[stream].marker(name)
-            if self._moved_at and (found is None or found.stream_seq <= self._moved_at[stream]):
+            if len(self._homes) > 1 and self._servers.streams[stream].marker(name) is None:
                 self.promises.abandon_move(name)
 
     async def _serve(self, connector):

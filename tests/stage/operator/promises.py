@@ -61,7 +61,7 @@ class Promises:
         """The collections that may skip changes after a warning; see `move_without_marker`."""
         self._dropped_while_moving = set()
         self._abandoned = set()
-        """The collections that have left a stream during a move of the checkpoints."""
+        """The collections that have left a stream before they had a marker there."""
         self._left_released = set()
         """The collections that have moved after a release; see `move_after_release`."""
         self._first_start = None
@@ -159,10 +159,9 @@ class Promises:
         self._may_skip.add(name)
 
     def abandon_move(self, name):
-        """Note that the stream changes before a move of the checkpoints has written a marker.
+        """Note that a move without the checkpoints is reverted before it has written a marker.
 
-        The collection may then skip changes, after `position.found_elsewhere` or
-        `discovery.uncertain`.
+        A second attempt may skip changes, after the warning `position.found_elsewhere`.
         """
         self._abandoned.add(name)
 
@@ -385,7 +384,7 @@ class Promises:
         periods, searches = list(_renewed(name, logs)), _periods(logs, "discovery.uncertain")
         if name in self._may_skip or name in released(logs):
             periods += _periods(logs, "position.uncertain", name, effect="skipped")
-        if name in self._may_skip | self._abandoned:
+        if name in self._may_skip:
             periods += searches
         if name in self._may_skip and self._takes_snapshots:
             messages = [it for stream in _OWN for it in self._messages(name, stream)]

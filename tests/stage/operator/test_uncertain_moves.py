@@ -116,26 +116,42 @@ def test_a_move_that_is_interrupted_reverted_and_repeated_skips_nothing_silently
     assert 0 < warned < 10
 
 
-def test_a_change_of_the_stream_after_an_interrupted_move_warns_of_skipped_changes():
+def test_a_change_of_the_stream_after_an_interrupted_move_skips_nothing():
     """The checkpoint database changes, and mnc stops before it has followed the marker.
 
     The oplog is too short for discovery, the search for new collections, to go back. So the new
-    checkpoint has the current time, and the next stream inherits that.
+    checkpoint has the current time, which the next stream must not inherit.
     """
     before = replace(_NAMES, selection="all databases")
     interrupted = replace(before, home="office")
     first = [Write("users", 0), before, Expire(5), Sleep(1), Kill(), Write("users", _WAITING)]
     after = replace(interrupted, stream="payments")
-    skipped = 0
     for calls in range(12, 28, 2):
         steps = [*first, interrupted, Calls(calls), Stop(), after, Sleep(2)]
         outcome = run(steps)
         assert not outcome.broken
-        if not _inserts(outcome, interrupted, _WAITING) + _inserts(outcome, after, _WAITING):
-            assert "of any collection" in _warnings(outcome, "discovery.uncertain")[0]["reason"]
-            assert _inserts(run([*steps, Rewind("users", 4), Sleep(9)]), after, _WAITING)
-            skipped += 1
-    assert skipped
+        assert _inserts(outcome, interrupted, _WAITING) + _inserts(outcome, after, _WAITING)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("selection", ["names", "globs", "all databases"])
+@pytest.mark.parametrize("stream", ["cs", "reports"], ids=["same stream", "third stream"])
+def test_a_paused_collection_loses_nothing_if_its_stream_changes_after_an_interrupted_move(
+    stream, selection
+):
+    """`mnc` is killed while it moves to another checkpoint database, and then gets another stream.
+
+    The interrupted start may have left a checkpoint that is ahead of the paused collection's
+    marker. The collection must stay paused, and publish the waiting insert when it is resumed.
+    """
+    interrupted = replace(_GLOBS, home="office", stream=stream)
+    after = replace(_MOVED, selection=selection)
+    paused = [_GLOBS, *_PUBLISH, Pause("users"), Sleep(4), Write("users", _WAITING), Sleep(70)]
+    paused += [Write("test", 0), Sleep(4), *_STOP]
+    for calls in range(8, 40, 4):
+        outcome = run([*paused, interrupted, Calls(calls), Kill(), after, Sleep(5)])
+        assert not outcome.broken
+        assert len(_inserts(outcome, after, _WAITING)) == 1
 
 
 def test_a_collection_that_is_recreated_after_a_move_causes_no_warning_about_its_old_position():

@@ -43,8 +43,8 @@ It also warns of two cases with unchanged checkpoints. Discovery inherits no pos
 collection that changes its stream before it is released. And a collection that is listed by name
 while its released marker is still in the stream begins now, like a forgotten one.
 
-Changes can also be skipped if a move is interrupted and the stream's name then changes again. The
-warning is `position.found_elsewhere`, or `discovery.uncertain` if discovery has started over.
+Changes can also be skipped if a move is interrupted, reverted and repeated. The warning is then
+`position.found_elsewhere`.
 
 Pauses
 ------

@@ -15,7 +15,7 @@ up: that stream has the last command, but not the highest token.
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from mnc.model import NO_MESSAGE, ResumeToken
+from mnc.model import ResumeToken
 from mnc.position.inputs import Policy, Stored
 from mnc.position.model import Marker, Position, SavedCheckpoint
 from mnc.position.plan import Adoption
@@ -178,14 +178,12 @@ def _has_run_since(checkpoint: SavedCheckpoint, time_ms: int) -> bool:
 def may_have_left_a_marker(here: Stored, checkpoint: SavedCheckpoint) -> bool:
     """Return whether markers in other streams can affect `choose`, and are worth searching for.
 
-    They can only while the checkpoint has never recorded a marker or a release, and this stream has
-    no marker, or one with another checkpoint collection's id. A request to forget makes them
-    irrelevant.
+    They can only while the checkpoint is provisional, and this stream has no marker, or one with
+    another checkpoint collection's id. A request to forget makes them irrelevant.
     """
     own = here.in_stream
     return (
-        checkpoint.stream_seq == NO_MESSAGE
-        and checkpoint.found_after is None
+        checkpoint.is_provisional
         and here.requests.forget is None
         and (own is None or own.checkpoints_id not in {None, checkpoint.checkpoints_id})
     )
@@ -210,7 +208,8 @@ def _latest_marker(
     if own and _recency(marker.position, marker) <= _recency(own.position, own.marker):
         return None
     # The collection may have been in a third stream since, which has no marker with this name.
-    return None if _position_after(marker.position.token, elsewhere, connector) else latest
+    used = Elsewhere([it for it in elsewhere.checkpoints if not it.is_provisional])
+    return None if _position_after(marker.position.token, used, connector) else latest
 
 
 def _recency(position: Position, marker: Marker | None) -> tuple[int, ResumeToken]:

@@ -333,6 +333,12 @@ _OTHER_STREAMS = {
     "a later checkpoint for a third stream supersedes that marker": Row(
         _NEW, _settles(), _others(_in("third", at(8))) | _found(_LEFT_PAUSED), _SAME_NAME
     ),
+    "a later checkpoint that an interrupted start has left doesn't supersede that marker": Row(
+        _NEW,
+        ([ReportAdoption("old", _LEFT), _GO_BACK], ReadAgain()),
+        _others(_in("third", at(8))._replace(is_provisional=True)) | _found(_LEFT) | history(5),
+        _SAME_NAME,
+    ),
     "a collection that was forgotten since doesn't go back to that marker": Row(
         Stored(None, saved_at(at(5).advance(token(9)), first=9, stream_seq=0)),
         _settles(),
