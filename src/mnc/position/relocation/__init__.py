@@ -44,7 +44,8 @@ collection that changes its stream before it is released. And a collection that 
 while its released marker is still in the stream begins now, like a forgotten one.
 
 Changes can also be skipped if a move is interrupted, reverted and repeated. The warning is then
-`position.found_elsewhere`.
+`position.found_elsewhere`. A collection that is first created during a move of the checkpoints, and
+is then listed by name, may get no warning: it looks like any collection that the settings add.
 
 Pauses
 ------
