@@ -166,6 +166,13 @@ class Sink:
         self.stop()
         self.resume()
 
+    def wait(self, condition, what):
+        def holds():
+            self.check()
+            return condition(self)
+
+        wait_until(holds, timeout_s=_TIMEOUT_S, what=f"the {self.language} sink to {what}")
+
     def check(self):
         """Fail if the consumer has skipped a change silently, or reports a loss without one."""
         for report in self._consumer.reports[self._checked :]:
@@ -214,21 +221,20 @@ class Operator:
         self._stream.insert(1)
         for sink in self._sinks:
             sink.resume()
-        self._wait(lambda sink: sink.next_id == self._stream.published, "the sinks to catch up")
+        self._wait(lambda sink: sink.next_id == self._stream.published, "catch up")
 
     def idle(self):
         """Restart the consumers, so that they must check for losses without a new event."""
         for sink in self._sinks:
             sink.restart()
-        self._wait(lambda sink: sink.has_idled, "the sinks to idle")
+        self._wait(lambda sink: sink.has_idled, "idle")
 
     def _wait(self, condition, what):
-        def holds():
-            for sink in self._sinks:
-                sink.check()
-            return all(map(condition, self._sinks))
-
-        wait_until(holds, timeout_s=_TIMEOUT_S, what=what)
+        """Wait for each sink separately, because a check blocks while it restarts a sink."""
+        for sink in self._sinks:
+            sink.wait(condition, what)
+        for sink in self._sinks:
+            sink.check()
 
     def _hold_back(self):
         """Keep one sink of each language from reading."""
