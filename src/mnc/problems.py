@@ -235,7 +235,7 @@ class Kind(Enum):
     )
     CHANGES_UNCERTAIN = _Definition(
         "warning",
-        "changes may have been skipped when the stream or the checkpoints were moved",
+        "changes may have been skipped when the stream, the checkpoints or the globs were changed",
         _REPAIR,
         _LOSSES,
     )

@@ -230,7 +230,7 @@ class Operator:
         self._wait(lambda sink: sink.has_idled, "idle")
 
     def _wait(self, condition, what):
-        """Wait for each sink separately, because a check blocks while it restarts a sink."""
+        """Give each sink its own deadline: `Sink.check` blocks while it restarts after a loss."""
         for sink in self._sinks:
             sink.wait(condition, what)
         for sink in self._sinks:

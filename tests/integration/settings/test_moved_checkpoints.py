@@ -14,7 +14,7 @@ def _events(deployment):
     ]
 
 
-def _restart_with(deployment, **settings):
+def _publish_across_restart(deployment, **settings):
     """Publish a user, and restart with other settings.
 
     While mnc is down, `users` gets a second document, and an insert creates `orders`.
@@ -32,7 +32,7 @@ def _restart_with(deployment, **settings):
 
 def test_another_checkpoint_collection_loses_nothing_if_the_glob_excludes_the_old_one(deploy):
     deployment = deploy(collections=["users"])
-    _restart_with(
+    _publish_across_restart(
         deployment,
         MONGO_RESUME_TOKENS_COLLECTION="checkpoints",
         MONGO_WATCH_COLLECTIONS=f"*,!{TOKENS}",
@@ -44,7 +44,7 @@ def test_another_default_database_loses_nothing_if_the_glob_names_the_old_one(de
     """The subjects of later events include the old database's name."""
     deployment = deploy(collections=["users"])
     shop, crm = deployment.database, f"{deployment.database}_crm"
-    _restart_with(deployment, MONGO_DATABASE=crm, MONGO_WATCH_COLLECTIONS=f"{shop}.*")
+    _publish_across_restart(deployment, MONGO_DATABASE=crm, MONGO_WATCH_COLLECTIONS=f"{shop}.*")
     expected = [("users", 1), (f"{shop}%2Eusers", 2), (f"{shop}%2Eorders", 3)]
     assert sorted(_events(deployment)) == sorted(expected)
     deployment.client.drop_database(crm)

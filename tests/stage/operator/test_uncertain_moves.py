@@ -26,6 +26,7 @@ from tests.stage.operator.steps import (
     Stop,
     Write,
 )
+from tests.stage.process import OWN_STREAM
 
 _NAMES = Start(snapshots=False)
 _GLOBS = replace(_NAMES, selection="globs")
@@ -54,7 +55,7 @@ def _rewind_for(warning):
 
 
 def _inserts(outcome, start, document):
-    messages = outcome.messages[start.stream, "users"]
+    messages = outcome.messages[OWN_STREAM if start.section else start.stream, "users"]
     return [it for it in messages if (it.operation, it.document) == ("insert", str(document))]
 
 
@@ -218,6 +219,46 @@ def test_pending_changes_of_a_paused_and_dropped_collection_can_be_recovered_in_
     repaired = run([*steps, *_STOP, replace(moved, selection="names"), Sleep(5), Resume("users")])
     assert not repaired.broken
     assert len(_inserts(repaired, moved, _WAITING)) == 1
+
+
+_SECTION = replace(_GLOBS, section="users")
+
+
+@pytest.mark.parametrize(
+    ("before", "after"),
+    [
+        (_GLOBS, _SECTION),
+        (_SECTION, _GLOBS),
+        (_GLOBS, replace(_GLOBS, stream="payments")),
+        (replace(_GLOBS, selection="all databases"), replace(_SECTION, selection="all databases")),
+    ],
+    ids=["into a section", "out of a section", "whole stream", "database glob"],
+)
+@pytest.mark.parametrize("history", [[], _RELEASE], ids=["new", "recreated"])
+def test_a_warning_names_a_dropped_collection_that_moves_with_pending_changes(
+    before, after, history
+):
+    """The warning's remedy publishes the pending changes, and ends the warning."""
+    steps = [before, *history, *_PUBLISH, Pause("users"), Sleep(5), Write("users", _WAITING)]
+    steps += [Drop("users"), Sleep(15), *_STOP, after, Sleep(5)]
+    outcome = run(steps)
+    assert not _inserts(outcome, after, _WAITING)
+    (warning,) = _warnings(outcome, "discovery.left_behind")
+    assert warning["collection"] == "test.users"
+
+    steps += [*_STOP, replace(after, selection="names"), Sleep(5), Resume("users"), Sleep(5)]
+    repaired = run([*steps, *_STOP, after, Sleep(45), *_STOP, after, Sleep(5)])
+    assert not repaired.broken
+    assert len(_inserts(repaired, after, _WAITING)) == 1
+    assert len(_warnings(repaired, "discovery.left_behind")) == 1
+
+
+def test_a_collection_that_is_dropped_after_its_move_causes_no_warning():
+    """Its checkpoint for the previous stream remains, although all its changes are published."""
+    steps = [_GLOBS, *_PUBLISH, *_STOP, _SECTION, Sleep(5), Drop("users"), Sleep(45)]
+    outcome = run([*steps, *_STOP, _SECTION, Sleep(5)])
+    assert _warnings(outcome, "discovery.released")
+    assert not _warnings(outcome, "discovery.left_behind")
 
 
 @pytest.mark.parametrize("earlier", [_GLOBS, replace(_GLOBS, stream="payments")])

@@ -20,11 +20,12 @@ connector with the same name. So these moves get warnings, not errors, and no po
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 
-from mnc.model import ALL_DATABASES, ResumeToken
+from mnc.model import ALL_DATABASES, Namespace, ResumeToken
 from mnc.position.inputs import Policy, Stored
 from mnc.position.model import Marker, SavedCheckpoint, StreamPosition
 from mnc.position.plan import ReportUnknownRelease
 from mnc.position.questions import Ask
+from mnc.position.release import ReleaseRecord
 from mnc.position.relocation.choice import has_gap, latest_checkpoint
 from mnc.position.relocation.records import Elsewhere, OtherCheckpoint, ReleaseMarkers, is_own
 from mnc.position.relocation.searches import before_markers
@@ -52,6 +53,22 @@ def unsearched_since(
     latest = [latest_checkpoint(checkpoints, connector) for checkpoints in dropped]
     pending = [it.token for it in latest if it is not None and is_own(it, connector)]
     return min(pending if marked is None else [marked, *pending], default=None)
+
+
+def unreleased_checkpoint(
+    namespace: Namespace,
+    checkpoints: Sequence[OtherCheckpoint],
+    record: ReleaseRecord | None,
+    connector: str | None,
+) -> OtherCheckpoint | None:
+    """Return the checkpoint after which a dropped collection may have unpublished changes.
+
+    A release deletes only the present stream's checkpoint, so older ones than `record` are fine.
+    """
+    latest = latest_checkpoint(checkpoints, connector)
+    if latest is None or not is_own(latest, connector):
+        return None
+    return None if record is not None and record.is_obsolete(namespace, latest.token) else latest
 
 
 def report_earlier_release(

@@ -42,7 +42,7 @@ def _time_out_after_fragment(client):
     """Make the flush that ends a reconnection fail once the parser has half a message."""
 
     async def flush():
-        del client.flush
+        del client.flush  # only the first flush fails
         while not client._ps.buf:  # noqa: ASYNC110 - the parser has no event
             await asyncio.sleep(0.001)
         await Client.flush(client, 0.001)
@@ -59,8 +59,9 @@ async def _ignore(_):
     "fragment",
     [
         _INFO[:22],
+        # Large messages, because mnc's transport keeps small ones from nats-py's parser.
         b"MSG events 1 100000\r\nhalf",
-        b"MSG events 1 100000\r\n" + b"x" * 99_996,
+        b"MSG events 1 100000\r\n" + b"x" * 99_996,  # the next PONG would complete it
         b"HMSG events 1 30 100000\r\nNATS/1.0\r\n",
     ],
     ids=["info", "start of a payload", "most of a payload", "headers"],
@@ -81,6 +82,7 @@ def test_half_a_message_is_not_completed_with_bytes_of_the_next_connection(clien
             finally:
                 await client.close()
             assert message.data == b"whole"
+            # A leaked task, or the server's handler of a leaked socket, runs into the timeout.
             others = asyncio.all_tasks() - {asyncio.current_task()}
             await asyncio.gather(*others, return_exceptions=True)
 
