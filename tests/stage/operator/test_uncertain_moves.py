@@ -253,6 +253,21 @@ def test_a_warning_names_a_dropped_collection_that_moves_with_pending_changes(
     assert len(_warnings(repaired, "discovery.left_behind")) == 1
 
 
+def test_the_suggested_rewind_recovers_a_dropped_collection_that_starts_with_a_snapshot():
+    """In its new stream, an empty snapshot takes the place of the pending changes."""
+    after = replace(_SECTION, snapshots=True)
+    steps = [_GLOBS, *_PUBLISH, Pause("users"), Sleep(5), Write("users", _WAITING), Drop("users")]
+    steps += [Sleep(15), *_STOP, after, Sleep(5), *_STOP]
+    steps += [replace(after, selection="names"), Sleep(5), Resume("users"), Sleep(5)]
+    outcome = run(steps)
+    assert not _inserts(outcome, after, _WAITING)
+    (warning,) = _warnings(outcome, "discovery.left_behind")
+    assert f"`mnc rewind NAME --to {warning['since']}`" in warning["remedy"]
+
+    to_the_pause = Rewind("users", 39)
+    assert len(_inserts(run([*steps, to_the_pause, Sleep(9)]), after, _WAITING)) == 1
+
+
 def test_a_collection_that_is_dropped_after_its_move_causes_no_warning():
     """Its checkpoint for the previous stream remains, although all its changes are published."""
     steps = [_GLOBS, *_PUBLISH, *_STOP, _SECTION, Sleep(5), Drop("users"), Sleep(45)]
