@@ -63,7 +63,7 @@ def unreleased_checkpoint(
 ) -> OtherCheckpoint | None:
     """Return the checkpoint after which a dropped collection may have unpublished changes.
 
-    A release deletes only the present stream's checkpoint, so older ones than `record` are fine.
+    Checkpoints from before `record` are ignored: a release deletes only the present stream's.
     """
     latest = latest_checkpoint(checkpoints, connector)
     if latest is None or not is_own(latest, connector):
