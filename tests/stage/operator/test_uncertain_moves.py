@@ -264,7 +264,7 @@ def test_the_suggested_rewind_recovers_a_dropped_collection_that_starts_with_a_s
     (warning,) = _warnings(outcome, "discovery.left_behind")
     assert f"`mnc rewind NAME --to {warning['since']}`" in warning["remedy"]
 
-    to_the_pause = Rewind("users", 39)
+    to_the_pause = Rewind("users", 39)  # the sum of the sleeps since the pause
     assert len(_inserts(run([*steps, to_the_pause, Sleep(9)]), after, _WAITING)) == 1
 
 
