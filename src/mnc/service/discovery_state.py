@@ -77,6 +77,13 @@ class DiscoveryState:
             and self.record.covers(namespace)
         )
 
+    def was_released_after(self, namespace: Namespace, token: ResumeToken) -> bool:
+        """Return whether a collection's position predates its release, and so is outdated.
+
+        `is_covered` isn't enough: the record also covers collections that were created since.
+        """
+        return self.record is not None and self.is_covered(namespace) and token < self.record.token
+
     async def record_gap(
         self, kind: Kind, namespace: Namespace, lost: ResumeToken, found: ResumeToken
     ) -> None:
