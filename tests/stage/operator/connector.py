@@ -171,8 +171,7 @@ class _OldStore(MongoCheckpointStore):
 class Connector(SingleInstance):
     """One run of `mnc serve`. Only the calls of lanes, discovery and requests count as `Calls`."""
 
-    def __init__(self, servers, start, *, cluster="cs", epoch=0, has_decided=False):
-        """`cluster` is RAFT_CLUSTER_NAME."""
+    def __init__(self, servers, start, *, epoch=0, has_decided=False):
         settings = settings_of(start, has_decided=has_decided)
         forgets, store = (_NEW_FIELDS, _OldStore) if start.is_old else ((), MongoCheckpointStore)
         streams = {
@@ -185,7 +184,7 @@ class Connector(SingleInstance):
             settings,
             checkpoints=servers.tokens[start.home],
             streams=streams,
-            store=store(**_stored_in(servers, start), connector=cluster),
+            store=store(**_stored_in(servers, start), connector=start.cluster),
             epoch=epoch,
         )
         self.builder.idle_lanes.saves_per_round = 1  # the others are extended

@@ -264,7 +264,7 @@ class _Player:
             self._saved = {}  # markers without changes would fit to either MongoDB
         servers = self._servers.beside(other)
         start = replace(self._start, stream="reports", section="") if other == "stream" else None
-        self._beside = Connector(servers, start or self._start, cluster="other")
+        self._beside = Connector(servers, replace(start or self._start, cluster="other"))
         self._sources.append(servers.source)
         self._nursery.start_soon(self._beside.run)
 

@@ -229,6 +229,8 @@ class Start:
     """The key in SELECTIONS of MONGO_WATCH_COLLECTIONS."""
     has_buckets: bool = False
     """Whether NATS_KV_BUCKET is set. That has no effect here without `snapshots`."""
+    cluster: str = "cs"
+    """RAFT_CLUSTER_NAME."""
 
 
 @dataclass(frozen=True)

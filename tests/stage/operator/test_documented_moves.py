@@ -32,6 +32,7 @@ _SETTINGS = {
     "section": ("", "users"),
     "home": HOMES,
     "selection": tuple(SELECTIONS),
+    "cluster": ("cs", "renamed"),
 }
 
 _UNTIL_RELEASED = Sleep(45)
@@ -111,6 +112,19 @@ def test_a_recreated_collection_ignores_its_checkpoint_from_before_the_drop():
     outcome = run(scenario.steps)
     assert not outcome.broken
     assert [it for it in outcome.logs if it["log_level"] in {"warning", "error"}] == []
+
+
+@pytest.mark.parametrize("selection", ["names", "globs"])
+@pytest.mark.parametrize("move", [{"stream": "payments"}, {"section": "users"}], ids=str)
+def test_a_collection_stays_paused_if_the_cluster_is_renamed_and_its_stream_then_changes(
+    selection, move
+):
+    """`run` reports any event that is published during the pause."""
+    scenario = _Scenario(replace(_GLOBS, selection=selection))
+    scenario.pause("users")
+    scenario.restart(replace(scenario.start, cluster="renamed"))
+    scenario.restart(replace(scenario.start, **move))
+    scenario.assert_nothing_is_lost()
 
 
 @pytest.mark.parametrize("seed", seeds(10, soak=300))
