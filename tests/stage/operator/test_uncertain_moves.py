@@ -8,8 +8,10 @@ marker expires.
 from dataclasses import replace
 from datetime import datetime
 from itertools import pairwise
+from unittest.mock import AsyncMock
 
 import pytest
+from tests.fakes.stream import FakeReleasedMarkers
 from tests.stage.operator.player import run
 from tests.stage.operator.steps import (
     Calls,
@@ -179,6 +181,22 @@ def test_switching_from_a_glob_to_names_soon_after_a_drop_warns_of_skipped_chang
     (warning,) = _warnings(outcome)
     repaired = run([*steps, _rewind_for(warning), Sleep(9)])
     assert len(_inserts(repaired, _NAMES, _WAITING)) == 1
+
+
+@pytest.mark.parametrize("selection", ["globs", "all databases"])
+@pytest.mark.parametrize("section", ["", "users"], ids=["default stream", "section's stream"])
+def test_switching_from_a_glob_to_names_warns_of_skipped_changes_if_markers_never_expire(
+    monkeypatch, selection, section
+):
+    """In a work queue, a dropped collection's marker stays, and doesn't show the release."""
+    monkeypatch.setattr(FakeReleasedMarkers, "can_expire", AsyncMock(return_value=False))
+    after = replace(_NAMES, section=section)
+    before = replace(after, selection=selection)
+    steps = [before, *_RELEASE, *_STOP, Write("users", _WAITING), after, Sleep(5)]
+    outcome = run(steps)
+    assert not _inserts(outcome, after, _WAITING)
+    (warning,) = _warnings(outcome)
+    assert len(_inserts(run([*steps, _rewind_for(warning), Sleep(9)]), after, _WAITING)) == 1
 
 
 def test_watching_a_dropped_collection_by_name_recovers_changes_missed_in_a_stream_switch():

@@ -113,6 +113,11 @@ class DiscoveryStore:
         """Return a discovery's release record, if one is in force."""
         return await self._find_release(discovery)
 
+    async def releases_for(self, namespace: Namespace) -> Sequence[ReleaseRecord]:
+        """Return the release records of the discoveries that could have found a collection."""
+        discoveries = [Namespace(it, DISCOVERY_NAME) for it in (namespace.database, ALL_DATABASES)]
+        return [record for it in discoveries if (record := await self.load_release(it))]
+
     async def _find_releases(self, calls: Sequence[Namespace]) -> Sequence[ReleaseRecord | None]:
         """Read each record once, because thousands of lanes may start together."""
         records = {

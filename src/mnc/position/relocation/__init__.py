@@ -41,7 +41,7 @@ The streams show that such a move has happened, but not whether a collection was
 would also stop the moves that lose nothing, so `uncertainty` reports the period in a warning.
 It also warns of two cases with unchanged checkpoints. Discovery inherits no position for a dropped
 collection that changes its stream before it is released. And a collection that is listed by name
-while its released marker is still in the stream begins now, like a forgotten one.
+after its release, while its marker is still in the stream, begins now, like a forgotten one.
 
 Changes can also be skipped if a move is interrupted, reverted and repeated. The warning is then
 `position.found_elsewhere`. A collection that is first created during a move of the checkpoints, and

@@ -27,7 +27,13 @@ from mnc.position.plan import ReportUnknownRelease
 from mnc.position.questions import Ask
 from mnc.position.release import ReleaseRecord
 from mnc.position.relocation.choice import has_gap, latest_checkpoint
-from mnc.position.relocation.records import Elsewhere, OtherCheckpoint, ReleaseMarkers, is_own
+from mnc.position.relocation.records import (
+    Elsewhere,
+    OtherCheckpoint,
+    ReleaseMarkers,
+    ReleaseRecords,
+    is_own,
+)
 from mnc.position.relocation.searches import before_markers
 
 
@@ -93,16 +99,21 @@ def report_earlier_release(
 
 
 def report_own_release(
-    in_stream: StreamPosition | None, now: ResumeToken, policy: Policy
+    in_stream: StreamPosition | None, now: ResumeToken, policy: Policy, ask: Ask
 ) -> tuple[ReportUnknownRelease, ...]:
-    """Return the report if a collection begins `now`, although its released marker is still there.
+    """Return the report if a released collection begins `now`, because its marker is still there.
 
     The settings list the collection by name, and it may have been recreated since its release.
+    If markers can't expire, as in a work queue, only the release record shows that release.
     """
     marker = None if in_stream is None else in_stream.marker
-    if marker is None or not marker.is_released or policy.takes_snapshots:
+    if marker is None or policy.takes_snapshots:
         return ()
-    return (ReportUnknownRelease(marker.position.token, now),)
+    token = marker.position.token
+    was_released = marker.is_released or any(
+        it.is_obsolete(policy.namespace, token) for it in ask(ReleaseRecords())
+    )
+    return (ReportUnknownRelease(token, now),) if was_released else ()
 
 
 def report_later_release(

@@ -46,6 +46,7 @@ from mnc.position.relocation.records import (
     OtherCheckpoints,
     OtherMarkers,
     ReleaseMarkers,
+    ReleaseRecords,
     Search,
     Searches,
 )
@@ -170,6 +171,7 @@ _NEW_OR_MOVED = {
 }
 
 _FORGOTTEN = {CheckpointsId(): ID, EventLoss(token(5)): None}
+_NOW_WITHOUT_RELEASE = {CurrentToken(): NOW, ReleaseRecords(): ()}
 
 _MISSING_CHECKPOINTS = {
     "after all checkpoints were dropped, the marker applies": Row(
@@ -188,12 +190,17 @@ _MISSING_CHECKPOINTS = {
     "a deleted checkpoint forgets the collection and its pause": Row(
         Stored(stream_at(at(5), is_paused=True)),
         _creates(Position(token=NOW)),
-        {**_FORGOTTEN, CurrentToken(): NOW},
+        {**_FORGOTTEN, **_NOW_WITHOUT_RELEASE},
+    ),
+    "a forgotten collection gets no warning about a release from before its last change": Row(
+        Stored(stream_at(at(5))),
+        _creates(Position(token=NOW)),
+        {**_FORGOTTEN, CurrentToken(): NOW, ReleaseRecords(): [replace(_RELEASE, token=token(4))]},
     ),
     "a forgotten collection doesn't go back to a stream that it has left": Row(
         Stored(stream_at(at(5))),
         _creates(Position(token=NOW)),
-        {**_others(_in("old", at(4))), **_FORGOTTEN, CurrentToken(): NOW},
+        {**_others(_in("old", at(4))), **_FORGOTTEN, **_NOW_WITHOUT_RELEASE},
         _SAME_NAME,
     ),
     "a forgotten collection continues from a stream that it has been in since": Row(
@@ -205,7 +212,7 @@ _MISSING_CHECKPOINTS = {
     "a forgotten collection doesn't continue from another connector's stream": Row(
         Stored(stream_at(at(5))),
         _creates(Position(token=NOW)),
-        {**_others(_in("reports", at(6), connector="other")), **_FORGOTTEN, CurrentToken(): NOW},
+        {**_others(_in("reports", at(6), connector="other")), **_FORGOTTEN, **_NOW_WITHOUT_RELEASE},
         _SAME_NAME,
     ),
     "a restored MongoDB doesn't forget the collection": Row(
