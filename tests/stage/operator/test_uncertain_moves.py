@@ -19,6 +19,7 @@ from tests.stage.operator.steps import (
     DropDatabase,
     Expire,
     Kill,
+    Outage,
     Pause,
     Resume,
     Rewind,
@@ -32,6 +33,7 @@ from tests.stage.process import OWN_STREAM
 
 _NAMES = Start(snapshots=False)
 _GLOBS = replace(_NAMES, selection="globs")
+_SECTION = replace(_GLOBS, section="users")
 _MOVED = replace(_GLOBS, stream="payments", home="office")
 
 _STOP = (Stop(), Sleep(2))
@@ -157,6 +159,16 @@ def test_a_paused_collection_loses_nothing_if_its_stream_changes_after_an_interr
         assert len(_inserts(outcome, after, _WAITING)) == 1
 
 
+def test_a_paused_collection_follows_its_marker_to_a_new_stream_after_the_cluster_was_renamed():
+    """The checkpoints move with the stream, so only the marker has the position and the pause."""
+    renamed = replace(_NAMES, cluster="renamed")
+    after = replace(renamed, stream="payments", home="office")
+    steps = [_NAMES, *_PUBLISH, Pause("users"), Sleep(4), Write("users", _WAITING), *_STOP]
+    outcome = run([*steps, renamed, Sleep(5), *_STOP, after, Sleep(5)])
+    assert not outcome.broken
+    assert len(_inserts(outcome, after, _WAITING)) == 1
+
+
 def test_a_collection_that_is_recreated_after_a_move_causes_no_warning_about_its_old_position():
     """It was dropped just before the move, so the previous stream still has its marker."""
     after = replace(_GLOBS, stream="payments")
@@ -183,13 +195,19 @@ def test_switching_from_a_glob_to_names_soon_after_a_drop_warns_of_skipped_chang
     assert len(_inserts(repaired, _NAMES, _WAITING)) == 1
 
 
+@pytest.fixture
+def lasting_markers(monkeypatch):
+    """As in a work queue, a dropped collection's marker stays, and doesn't show the release."""
+    monkeypatch.setattr(FakeReleasedMarkers, "can_expire", AsyncMock(return_value=False))
+
+
+@pytest.mark.usefixtures("lasting_markers")
 @pytest.mark.parametrize("selection", ["globs", "all databases"])
 @pytest.mark.parametrize("section", ["", "users"], ids=["default stream", "section's stream"])
 def test_switching_from_a_glob_to_names_warns_of_skipped_changes_if_markers_never_expire(
-    monkeypatch, selection, section
+    selection, section
 ):
-    """In a work queue, a dropped collection's marker stays, and doesn't show the release."""
-    monkeypatch.setattr(FakeReleasedMarkers, "can_expire", AsyncMock(return_value=False))
+    """The collection is dropped, and recreated while mnc is down."""
     after = replace(_NAMES, section=section)
     before = replace(after, selection=selection)
     steps = [before, *_RELEASE, *_STOP, Write("users", _WAITING), after, Sleep(5)]
@@ -197,6 +215,24 @@ def test_switching_from_a_glob_to_names_warns_of_skipped_changes_if_markers_neve
     assert not _inserts(outcome, after, _WAITING)
     (warning,) = _warnings(outcome)
     assert len(_inserts(run([*steps, _rewind_for(warning), Sleep(9)]), after, _WAITING)) == 1
+
+
+@pytest.mark.usefixtures("lasting_markers")
+def test_naming_a_recreated_collection_warns_even_if_the_default_stream_changed_after_the_drop():
+    """The collection stays in its section's stream, but its release is stored for the old one."""
+    moved = replace(_SECTION, stream="reports")
+    steps = [_SECTION, *_RELEASE, *_STOP, moved, Sleep(9), *_STOP, Write("users", _WAITING)]
+    (warning,) = _warnings(run([*steps, replace(moved, selection="names"), Sleep(5)]))
+    assert warning["collection"] == "test.users"
+
+
+@pytest.mark.usefixtures("lasting_markers")
+def test_naming_a_recreated_collection_warns_even_if_nats_is_down_at_the_restart():
+    """Before the collection can start, a remaining glob's discovery rewrites the release record."""
+    steps = [_GLOBS, Sleep(4), Write("test", 0), Sleep(4), Drop("test"), Sleep(45), *_STOP]
+    steps += [Write("test", _WAITING), Sleep(4), Outage("nats", 20)]
+    (warning,) = _warnings(run([*steps, replace(_GLOBS, selection="one glob"), Sleep(60)]))
+    assert warning["collection"] == "test.test"
 
 
 def test_watching_a_dropped_collection_by_name_recovers_changes_missed_in_a_stream_switch():
@@ -237,9 +273,6 @@ def test_pending_changes_of_a_paused_and_dropped_collection_can_be_recovered_in_
     repaired = run([*steps, *_STOP, replace(moved, selection="names"), Sleep(5), Resume("users")])
     assert not repaired.broken
     assert len(_inserts(repaired, moved, _WAITING)) == 1
-
-
-_SECTION = replace(_GLOBS, section="users")
 
 
 @pytest.mark.parametrize(

@@ -63,18 +63,27 @@ class DiscoveryStore:
 
     async def searches_for(self, namespace: Namespace) -> Sequence[Search]:
         """Return how far each discovery of any stream has searched for a collection."""
-        streams, own = await self._collection.all_streams(), self._stream_of(namespace)
+        own = self._stream_of(namespace)
+        found = list[Search]()
+        for document in await self._discoveries_for(namespace):
+            database, is_here = document["_id"]["database"], document["_id"]["stream"] == own
+            if until := own_documents.searched_until(document, namespace):
+                found.append(Search(database, connector_in(document), is_here, until))
+        return found
+
+    async def releases_for(self, namespace: Namespace) -> Sequence[ReleaseRecord]:
+        """Return the release records, for any stream, that may concern a collection."""
+        documents = await self._discoveries_for(namespace)
+        return [record for it in documents if (record := own_documents.read_release(it))]
+
+    async def _discoveries_for(self, namespace: Namespace) -> Sequence[CheckpointDocument]:
+        streams = await self._collection.all_streams()
         keys = [
             own_documents.document_key(stream, Namespace(database, DISCOVERY_NAME))
             for stream in streams
             for database in (namespace.database, ALL_DATABASES)
         ]
-        found = list[Search]()
-        for document in await self._collection.find(keys) if keys else ():
-            database, is_here = document["_id"]["database"], document["_id"]["stream"] == own
-            if until := own_documents.searched_until(document, namespace):
-                found.append(Search(database, connector_in(document), is_here, until))
-        return found
+        return await self._collection.find(keys) if keys else ()
 
     async def left_behind(self, database: str) -> Collection[Namespace]:
         """Return the collections in `database` that have checkpoints only for other streams."""
@@ -112,11 +121,6 @@ class DiscoveryStore:
     async def load_release(self, discovery: Namespace) -> ReleaseRecord | None:
         """Return a discovery's release record, if one is in force."""
         return await self._find_release(discovery)
-
-    async def releases_for(self, namespace: Namespace) -> Sequence[ReleaseRecord]:
-        """Return the release records of the discoveries that could have found a collection."""
-        discoveries = [Namespace(it, DISCOVERY_NAME) for it in (namespace.database, ALL_DATABASES)]
-        return [record for it in discoveries if (record := await self.load_release(it))]
 
     async def _find_releases(self, calls: Sequence[Namespace]) -> Sequence[ReleaseRecord | None]:
         """Read each record once, because thousands of lanes may start together."""

@@ -111,7 +111,7 @@ def report_own_release(
         return ()
     token = marker.position.token
     was_released = marker.is_released or any(
-        it.is_obsolete(policy.namespace, token) for it in ask(ReleaseRecords())
+        it.may_have_released(policy.namespace, after=token) for it in ask(ReleaseRecords())
     )
     return (ReportUnknownRelease(token, now),) if was_released else ()
 
