@@ -189,6 +189,16 @@ class _Player:
             self.promises.drop_database_after_release(name)
         self._servers.tokens[DATABASE].drop()
         self._forget_beginnings()
+        for name in WATCHED:
+            if self._start.home == DATABASE and self._is_returning_with_pause(name):
+                self.promises.forget_pause(name)  # an exception in docs/guarantees.md
+
+    def _is_returning_with_pause(self, name):
+        """Return whether a collection is back in a previous stream that lacks its pause so far."""
+        markers = {stream: it.marker(name) for stream, it in self._servers.streams.items()}
+        own = markers.pop(self._stream_of(name))
+        is_paused_elsewhere = any(it is not None and it.is_paused for it in markers.values())
+        return own is not None and not own.is_paused and is_paused_elsewhere
 
     async def _do_harm(self, step):
         has_no_marker = isinstance(step, do.Purge) or getattr(step, "has_markers", True) is False

@@ -169,6 +169,18 @@ def test_a_paused_collection_follows_its_marker_to_a_new_stream_after_the_cluste
     assert len(_inserts(outcome, after, _WAITING)) == 1
 
 
+def test_a_paused_collection_that_returns_to_a_stream_loses_no_change_if_its_database_is_dropped():
+    """The database also has the checkpoints. Only a drop during the start may end the pause."""
+    away = [_NAMES, *_PUBLISH, *_STOP, replace(_NAMES, stream="payments"), Sleep(5)]
+    paused = [*away, Pause("users"), Sleep(5), Write("users", _WAITING), *_STOP]
+    returns = [[DropDatabase(), _NAMES], [_NAMES, Sleep(5), DropDatabase()]]
+    returns += [[_NAMES, Calls(calls), DropDatabase()] for calls in range(4, 11)]
+    for steps in returns:
+        outcome = run([*paused, *steps, Sleep(5)])
+        assert not outcome.broken
+        assert len(_inserts(outcome, _NAMES, _WAITING)) == 1
+
+
 def test_a_collection_that_is_recreated_after_a_move_causes_no_warning_about_its_old_position():
     """It was dropped just before the move, so the previous stream still has its marker."""
     after = replace(_GLOBS, stream="payments")

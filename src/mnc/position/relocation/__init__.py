@@ -64,7 +64,9 @@ since: that pause belongs to a second connector with the same name.
 
 A pause can be lost without a warning if one restart changes the stream and also returns to a
 checkpoint collection that was used before. Those checkpoints already account for the collection, so
-its paused marker isn't consulted.
+its paused marker isn't consulted. The same happens on a return to a previous stream if the
+checkpoints are dropped between the start's reads of its own checkpoint and of the other streams'.
+Noticing that drop would cost every start another query.
 
 An example: the stream's name changes while a collection is paused
 ------------------------------------------------------------------
