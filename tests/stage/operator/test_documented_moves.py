@@ -1,6 +1,7 @@
 """Settings that change as the manual prescribes, one per restart, lose no change.
 
 The random sequences of `test_operator` accept a loss that a warning announces. These tests don't.
+After a drop, they wait until the collection's marker has expired.
 """
 
 import random
@@ -93,7 +94,7 @@ class _Scenario:
 def test_a_collection_created_after_a_drop_takes_its_pending_changes_to_a_new_stream(
     before, after, dropped
 ):
-    """`users` is newer than mnc's record of dropped collections, so it must not count as one."""
+    """`users` is created after mnc has recorded a drop, so it must not be treated as dropped."""
     scenario = _Scenario(before)
     scenario.drop(dropped)
     scenario.pause("users")
@@ -102,7 +103,7 @@ def test_a_collection_created_after_a_drop_takes_its_pending_changes_to_a_new_st
 
 
 def test_a_recreated_collection_ignores_its_checkpoint_from_before_the_drop():
-    """That checkpoint, for a previous stream, has left the oplog, but no change was skipped."""
+    """That old position has left the oplog. No change was skipped, so mnc must not warn."""
     scenario = _Scenario(_GLOBS)
     scenario.write("users")
     scenario.restart(_SECTION)

@@ -160,7 +160,7 @@ def test_a_paused_collection_loses_nothing_if_its_stream_changes_after_an_interr
 
 
 def test_a_paused_collection_follows_its_marker_to_a_new_stream_after_the_cluster_was_renamed():
-    """The checkpoints move with the stream, so only the marker has the position and the pause."""
+    """The checkpoint database changes too, so only the old marker has the position and pause."""
     renamed = replace(_NAMES, cluster="renamed")
     after = replace(renamed, stream="payments", home="office")
     steps = [_NAMES, *_PUBLISH, Pause("users"), Sleep(4), Write("users", _WAITING), *_STOP]
@@ -230,8 +230,8 @@ def test_switching_from_a_glob_to_names_warns_of_skipped_changes_if_markers_neve
 
 
 @pytest.mark.usefixtures("lasting_markers")
-def test_naming_a_recreated_collection_warns_even_if_the_default_stream_changed_after_the_drop():
-    """The collection stays in its section's stream, but its release is stored for the old one."""
+def test_listing_a_recreated_collection_by_name_warns_even_after_the_default_stream_changed():
+    """The collection has its own stream; its release is stored for the previous default stream."""
     moved = replace(_SECTION, stream="reports")
     steps = [_SECTION, *_RELEASE, *_STOP, moved, Sleep(9), *_STOP, Write("users", _WAITING)]
     (warning,) = _warnings(run([*steps, replace(moved, selection="names"), Sleep(5)]))
@@ -239,7 +239,7 @@ def test_naming_a_recreated_collection_warns_even_if_the_default_stream_changed_
 
 
 @pytest.mark.usefixtures("lasting_markers")
-def test_naming_a_recreated_collection_warns_even_if_nats_is_down_at_the_restart():
+def test_listing_a_recreated_collection_by_name_warns_even_if_nats_is_down_at_the_restart():
     """Before the collection can start, a remaining glob's discovery rewrites the release record."""
     steps = [_GLOBS, Sleep(4), Write("test", 0), Sleep(4), Drop("test"), Sleep(45), *_STOP]
     steps += [Write("test", _WAITING), Sleep(4), Outage("nats", 20)]
