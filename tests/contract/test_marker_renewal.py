@@ -55,29 +55,28 @@ async def _wait_for_marker_after(harness, seq, collection="users"):
     return marker
 
 
-async def _own(harness, port, nursery):
+async def _own(harness, port):
     """Store the events 1 and 2 as the collection's owner, and return the fence."""
     await port.ensure()
     await port.read_position("users")
     port.open("users").keep_marker()
-    nursery.start_soon(keep_renewing_markers, port)
     return await port.publish(batch_of(harness, 1, 2))
 
 
-async def test_renewing_a_marker_keeps_the_fence_and_the_link_to_the_last_event(
-    jetstream, connect, nursery
-):
+async def test_renewing_a_marker_keeps_the_fence_and_the_link_to_the_last_event(jetstream, connect):
     """After a marker is renewed, its owner can still publish with the fence that it had before.
 
     Renewal copies an idle collection's marker to the end of the stream. The next event's
     `Mnc-Previous` header must still point to the last event.
     """
     port = jetstream.port
-    fence = await _own(jetstream, port, nursery)
+    fence = await _own(jetstream, port)
     await _grow(jetstream, 3 * _NEAR_BYTES)
     await port.gauge.read(max_age_s=0)
-    renewed = await _wait_for_marker_after(jetstream, fence)
-    assert await _markers(jetstream) == [renewed]
+    # Not in the background: polling for the copy creates consumers, which can prevent the rollup.
+    await port.renew_markers()
+    (renewed,) = await _markers(jetstream)
+    assert renewed.stream_seq > fence
     assert from_json(renewed.payload)["previous"] == fence - 1
     assert from_json(renewed.payload)["covers"] == renewed.stream_seq - 1
     other = await connect(jetstream.url, jetstream.name)
@@ -96,7 +95,8 @@ async def test_an_idle_marker_is_renewed_repeatedly_in_a_stream_with_a_max_age(j
     """
     await jetstream.port.ensure()
     await jetstream.amend({"max_age": 4 * _S, "duplicate_window": _S})
-    fence = await _own(jetstream, jetstream.port, nursery)
+    fence = await _own(jetstream, jetstream.port)
+    nursery.start_soon(keep_renewing_markers, jetstream.port)
     first = await _wait_for_marker_after(jetstream, fence)
     second = await _wait_for_marker_after(jetstream, first.stream_seq)
     assert from_json(second.payload)["renews"] == fence
@@ -111,7 +111,8 @@ async def test_a_former_owner_does_not_renew_a_marker_that_its_successor_has_rep
     marker is renewed meanwhile, which proves that renewal did run.
     """
     port = jetstream.port
-    fence = await _own(jetstream, port, nursery)
+    fence = await _own(jetstream, port)
+    nursery.start_soon(keep_renewing_markers, port)
     port.open("movies").keep_marker()
     movies = await port.publish(batch_of(jetstream, 1, collection="movies"))
     successor = await connect(jetstream.url, jetstream.name)
