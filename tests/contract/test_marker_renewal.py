@@ -12,7 +12,7 @@ import trio
 from tests.contract.batches import batch_of, mark_of, marker_of, numbered, reached_at
 from tests.contract.fake_server import on_fake_server_too
 from tests.fakes.values import token
-from tests.support.jetstream import publish_message, read_messages
+from tests.support.jetstream import last_of_subject, publish_message, read_messages
 
 from mnc.encode.subject import StreamSubjects
 from mnc.errors import FenceLostError, OutcomeUnknownError
@@ -49,8 +49,14 @@ async def _markers(harness, collection="users"):
     return [it for it in await harness.stored() if it.subject == marker_of(harness, collection)]
 
 
+async def _last_marker(harness, collection="users"):
+    """Unlike `_markers`, this can't miss a marker that is being renewed in the background."""
+    subject = marker_of(harness, collection)
+    return await trio.to_thread.run_sync(last_of_subject, harness.url, harness.name, subject)
+
+
 async def _wait_for_marker_after(harness, seq, collection="users"):
-    while (marker := (await _markers(harness, collection))[-1]).stream_seq <= seq:  # noqa: ASYNC110
+    while (marker := await _last_marker(harness, collection)).stream_seq <= seq:  # noqa: ASYNC110
         await trio.sleep(0.1)
     return marker
 
@@ -73,7 +79,6 @@ async def test_renewing_a_marker_keeps_the_fence_and_the_link_to_the_last_event(
     fence = await _own(jetstream, port)
     await _grow(jetstream, 3 * _NEAR_BYTES)
     await port.gauge.read(max_age_s=0)
-    # Not in the background: polling for the copy creates consumers, which can prevent the rollup.
     await port.renew_markers()
     (renewed,) = await _markers(jetstream)
     assert renewed.stream_seq > fence
@@ -120,7 +125,7 @@ async def test_a_former_owner_does_not_renew_a_marker_that_its_successor_has_rep
     await _grow(jetstream, 3 * _NEAR_BYTES)
     await port.gauge.read(max_age_s=0)
     await _wait_for_marker_after(jetstream, movies, "movies")
-    assert (await _markers(jetstream))[-1].stream_seq == fence
+    assert (await _last_marker(jetstream)).stream_seq == fence
 
 
 async def test_a_marker_renewal_that_arrives_after_a_takeover_is_rejected(
@@ -159,11 +164,11 @@ async def _take_over(harness, connect):
 
 
 async def _renew_after_growth(harness, port):
-    before = (await _markers(harness))[-1]
+    before = await _last_marker(harness)
     await _grow(harness, 2 * _NEAR_BYTES)
     await port.gauge.read(max_age_s=0)
     await port.renew_markers()
-    assert (await _markers(harness))[-1].stream_seq > before.stream_seq
+    assert (await _last_marker(harness)).stream_seq > before.stream_seq
 
 
 async def _store_unmarked(harness, number):

@@ -125,7 +125,11 @@ def request(url, subject, payload=b"", headers=None):
 
 
 def read_stream(url, stream, *, first_seq=1):
-    """Yield what a stream holds from `first_seq` on, in order, up to now."""
+    """Yield what a stream holds from `first_seq` on, in order, up to now.
+
+    If a rollup replaces a message during the read, both versions may be missing. To read a marker
+    that mnc may be replacing, use `last_of_subject`.
+    """
     connection = _connect(url, _READ_TIMEOUT_S)
     try:
         config = {
