@@ -94,7 +94,7 @@ class _Scenario:
 def test_a_collection_created_after_a_drop_takes_its_pending_changes_to_a_new_stream(
     before, after, dropped
 ):
-    """`users` is created after mnc has recorded a drop, so it must not be treated as dropped."""
+    """An earlier drop, of `users` or of another collection, must not apply to the new `users`."""
     scenario = _Scenario(before)
     scenario.drop(dropped)
     scenario.pause("users")

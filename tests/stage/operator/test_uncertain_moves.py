@@ -170,7 +170,11 @@ def test_a_paused_collection_follows_its_marker_to_a_new_stream_after_the_cluste
 
 
 def test_a_paused_collection_that_returns_to_a_stream_loses_no_change_if_its_database_is_dropped():
-    """The database also has the checkpoints. Only a drop during the start may end the pause."""
+    """Dropping the database also drops the checkpoints, which record the pause.
+
+    The drop comes before the restart, after it, or during one of mnc's first calls to the servers.
+    In the first two cases, the simulation also checks that the collection stays paused.
+    """
     away = [_NAMES, *_PUBLISH, *_STOP, replace(_NAMES, stream="payments"), Sleep(5)]
     paused = [*away, Pause("users"), Sleep(5), Write("users", _WAITING), *_STOP]
     returns = [[DropDatabase(), _NAMES], [_NAMES, Sleep(5), DropDatabase()]]
@@ -231,7 +235,10 @@ def test_switching_from_a_glob_to_names_warns_of_skipped_changes_if_markers_neve
 
 @pytest.mark.usefixtures("lasting_markers")
 def test_listing_a_recreated_collection_by_name_warns_even_after_the_default_stream_changed():
-    """The collection has its own stream; its release is stored for the previous default stream."""
+    """Drops are recorded under `NATS_STREAM_NAME`, even if a collection has a stream of its own.
+
+    After that name changes, mnc must still find the record, to warn that changes may be missing.
+    """
     moved = replace(_SECTION, stream="reports")
     steps = [_SECTION, *_RELEASE, *_STOP, moved, Sleep(9), *_STOP, Write("users", _WAITING)]
     (warning,) = _warnings(run([*steps, replace(moved, selection="names"), Sleep(5)]))
@@ -240,7 +247,11 @@ def test_listing_a_recreated_collection_by_name_warns_even_after_the_default_str
 
 @pytest.mark.usefixtures("lasting_markers")
 def test_listing_a_recreated_collection_by_name_warns_even_if_nats_is_down_at_the_restart():
-    """Before the collection can start, a remaining glob's discovery rewrites the release record."""
+    """`test.test` is dropped, recreated while mnc is down, and then listed by name beside a glob.
+
+    While NATS is down, mnc already records the collection as watched again. That must not hide the
+    drop, because of which its first changes may be missing.
+    """
     steps = [_GLOBS, Sleep(4), Write("test", 0), Sleep(4), Drop("test"), Sleep(45), *_STOP]
     steps += [Write("test", _WAITING), Sleep(4), Outage("nats", 20)]
     (warning,) = _warnings(run([*steps, replace(_GLOBS, selection="one glob"), Sleep(60)]))
@@ -316,7 +327,7 @@ def test_a_warning_names_a_dropped_collection_that_moves_with_pending_changes(
     assert len(_warnings(repaired, "discovery.left_behind")) == 1
 
 
-def test_the_suggested_rewind_recovers_a_dropped_collection_that_starts_with_a_snapshot():
+def test_a_rewind_recovers_a_dropped_collection_that_starts_with_a_snapshot():
     """In its new stream, an empty snapshot takes the place of the pending changes."""
     after = replace(_SECTION, snapshots=True)
     steps = [_GLOBS, *_PUBLISH, Pause("users"), Sleep(5), Write("users", _WAITING), Drop("users")]

@@ -9,8 +9,11 @@ from mnc.position.relocation.uncertainty import unreleased_checkpoint
 
 
 @pytest.mark.parametrize(("saved_by", "warns"), [("ours", True), ("theirs", False), (None, False)])
-def test_only_the_connectors_own_checkpoint_causes_the_warning(saved_by, warns):
-    """Connectors with different streams may share one checkpoint collection."""
+def test_only_a_checkpoint_saved_by_this_connector_causes_the_warning(saved_by, warns):
+    """Connectors with different streams may share one checkpoint collection.
+
+    `saved_by` is None if a checkpoint doesn't name its connector.
+    """
     token = ResumeToken.before(100)
     checkpoint = OtherCheckpoint("previous", saved_by, token, Position(token=token))
     found = unreleased_checkpoint(Namespace("shop", "users"), [checkpoint], None, "ours")
