@@ -90,7 +90,7 @@ def to_document(change: ChangeEvent) -> bytes:
     if operation == "delete":
         return b""
     if "fullDocument" not in change:
-        raise TypeError("the event has no document")
+        raise TypeError("the event has no document (fullDocument), which the payload format needs")
     document = change["fullDocument"]
     return to_plain_json(document) if isinstance(document, dict) else b""
 

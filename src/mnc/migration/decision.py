@@ -111,8 +111,9 @@ def _keep(own: ResumeToken, start: ResumeToken, event: ResumeToken | None, lost:
     if own > start and event is None:
         return Decision(
             "refuse",
-            found=f"mnc watches the collection already, from {_time(own)} on, and the earlier "
-            f"connector's newest token is from {_time(start)}",
+            found=f"mnc watches the collection already, from {_time(own)} on, but the earlier "
+            f"connector's newest token is from {_time(start)}, so the changes in between may "
+            "never have been published",
             remedy="if you have already run this command with --apply, nothing is left to do; if "
             "`mnc serve` was started before it, the events in between are missing in the stream: "
             "see docs/migration.md",

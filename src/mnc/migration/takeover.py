@@ -130,7 +130,8 @@ async def take_over(
         fence = await writer.read_position()
     if fence is not None and fence.position.token > token:
         raise StreamMovedError(
-            f"{name}: another event was stored in the meantime",
+            f"{name}: a newer event was stored in the stream while this command ran, so a "
+            "connector may still be publishing the collection",
             remedy="stop the earlier connector, and run this command again",
         )
     # All earlier changes are published, so this position must take precedence over the last event

@@ -106,7 +106,8 @@ def _read_group(document: dict[str, Any]) -> GroupRecord:
             )
         case _:
             raise CheckpointRefusedError(
-                f"the Raft group record of {document['_id']} can't be read",
+                f"the document {document['_id']}, which records the cluster's Raft membership, "
+                "can't be read: a field is missing or has the wrong type",
                 remedy="restore the document, or remove it from MONGO_RESUME_TOKENS_COLLECTION: a "
                 "running instance writes it again",
             )

@@ -318,9 +318,10 @@ class MessageLookup:
         is_remote = self.api.session.is_remote
         if is_remote and self._is_optional:
             raise NatsRefusedError(
-                f"mnc can't create a consumer of stream {self.api.stream}, and skips an optional "
-                "read (for monitoring or cleanup), because reading without a consumer might "
-                "disconnect a leaf node"
+                f"mnc skips a monitoring or cleanup read of stream {self.api.stream}, because it "
+                "can't use a temporary consumer (NATS rejected the consumer, or the stream's "
+                "retention policy isn't `limits`); without one, NATS sends whole messages, which "
+                "can exceed max_payload and disconnect a leaf node"
             )
         try:
             answers = await self.api.messages([query.request for query in queries])

@@ -258,8 +258,9 @@ class StreamFollower:
             return self.subject_filters
         if not self._transform.is_reversible:
             raise NatsRefusedError(
-                f"stream {self.stream} moves events to {self._transform.destination}, which "
-                "doesn't preserve the original subjects",
+                f"mnc can't read the events of stream {self.stream}: its subject_transform "
+                f"rewrites their subjects to {self._transform.destination}, from which mnc can't "
+                "recover the original subjects",
                 remedy="change the stream's subject_transform to keep each wildcard, for example "
                 "from cs.> to events.>",
             )
