@@ -516,7 +516,7 @@ def test_a_rejected_document_is_kept_as_text_if_the_sink_may_not_create_a_retry_
     ],
 )
 def test_a_misconfigured_table_raises_an_error_that_explains_the_fix(writer, mistake, text):
-    """The Postgres sink lacks the INSERT privilege, a replica identity or a primary key.
+    """The sink lacks the INSERT privilege, or its table lacks a replica identity or a primary key.
 
     The sink must not treat the resulting error as a transient outage or as one invalid document.
     """

@@ -166,9 +166,8 @@ def test_verify_classifies_a_document_as_equal_changed_missing_extra_or_unknown(
 def test_verify_matches_documents_to_messages_by_id_and_content(tmp_path):
     """A document in MongoDB matches only if the stream has a message with the same id and content.
 
-    The stream has messages for ids 1 to 1201, but the collection was emptied at message 5, so ids 1
-    to 5 don't match. Nor do ids above 1201, or a second document with id 700 and other content. A
-    message for which no matching document is recorded becomes a suspected difference.
+    Messages from before the collection was emptied don't count. A later message that matches no
+    document is flagged as a possible difference.
     """
     with VerificationState.open(tmp_path / "state.db", identity="test") as state:
         versions = [
