@@ -29,8 +29,8 @@ def _is_paused(state: RequestState) -> bool:
     """Return whether the pause is in force. Raises CheckpointRefusedError if it was cancelled."""
     if state.is_running:
         raise CheckpointRefusedError(
-            "the collection isn't paused: while this command waited, it was resumed, or its "
-            "database was dropped"
+            "the collection isn't paused: the collection was resumed, or its database was "
+            "dropped, while this command waited"
         )
     return state.is_paused
 

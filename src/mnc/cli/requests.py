@@ -53,7 +53,7 @@ def unwatched(name: str, stream: str) -> CheckpointRefusedError:
     return CheckpointRefusedError(
         f"{name} isn't watched for stream {stream} yet",
         remedy="check that the collection exists, and start `mnc serve` first; with "
-        "MONGO_SNAPSHOT=initial, it also publishes the existing documents",
+        "MONGO_SNAPSHOT=initial, `mnc serve` also publishes the existing documents",
     )
 
 

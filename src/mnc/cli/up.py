@@ -106,8 +106,8 @@ def up(
     samples = [name for name in collections if name in SAMPLES] if demo else []
     if demo and not samples:
         raise click.UsageError(
-            f"--demo writes to the collections {' and '.join(SAMPLES)}, so --collections needs "
-            "one of them"
+            f"--demo writes to the collections {' and '.join(SAMPLES)}, but neither is watched: "
+            "--collections needs one of them"
         )
     ignored = {name.upper() for name in Settings.model_fields} - {*_PASSED_ON, "HTTP_PORT"}
     if names := [name for name in (*sorted(ignored), "MNC_CONFIG") if os.environ.get(name)]:

@@ -56,8 +56,9 @@ def document_of(message: StreamMessage, read_subject: ReadSubject) -> tuple[str,
     operation = read_event(message, read_subject).operation
     if operation not in DOCUMENT_OPERATIONS:
         raise ValueError(
-            f"{operation} is not an event of a document, and a retry can only publish a document "
-            "again; notify the consumers yourself that they missed this event"
+            f"{operation} is not an event of a document, so this dead letter can't be retried (a "
+            "retry republishes one document); notify the consumers yourself that they missed this "
+            "event"
         )
     collection, parts = parts_of(message, read_subject, {})
     if collection is not None:

@@ -115,8 +115,8 @@ def _keep(own: ResumeToken, start: ResumeToken, event: ResumeToken | None, lost:
             f"connector's newest token is from {_time(start)}, so the changes in between may "
             "never have been published",
             remedy="if you have already run this command with --apply, nothing is left to do; if "
-            "`mnc serve` was started before it, the events in between are missing in the stream: "
-            "see docs/migration.md",
+            "`mnc serve` was started before the migration, the events in between are missing in "
+            "the stream: see docs/migration.md",
         )
     return Decision("keep", f"mnc already has a position, at {_time(own)}")
 

@@ -69,9 +69,9 @@ async def purge(api: StreamApi, lasts: Mapping[str, int]) -> int:
         if not info.config.deny_delete:
             remedy = f"grant the permissions that the manual lists for this command, or {remedy}"
         return NatsRefusedError(
-            "the dead letters can't be deleted one by one (the stream has deny_delete, or the "
-            "NATS user lacks a permission) and can only be purged, which could "
-            f"make {endangered} skip events, so mnc has not purged them",
+            f"mnc has not purged the dead letters, because a purge could make {endangered} skip "
+            "events; they can't be deleted one by one either (the stream has deny_delete, or the "
+            "NATS user lacks a permission)",
             remedy=remedy,
         )
 

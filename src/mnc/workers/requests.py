@@ -31,7 +31,8 @@ async def skip(api: StreamApi, consumer: ListedConsumer, stream_seq: int) -> Non
 
     if not await is_still_held():
         raise NatsRefusedError(
-            f"{consumer.name} has moved on from that change in the meantime, so nothing was skipped"
+            f"{consumer.name} has moved on from the change that you wanted to skip, so nothing "
+            "was skipped"
         )
     subject = f"$JS.ACK.{api.stream}.{consumer.name}.1.{stream_seq}.{consumer.acknowledged + 1}.0.0"
     await api.session.request(subject, b"+TERM", timeout_s=ANSWER_TIMEOUT_S, ends_if_denied=True)
@@ -91,7 +92,8 @@ async def replace(
 def running_error(name: str) -> NatsRefusedError:
     """Return the error for a worker whose replicas would interfere with a command."""
     return NatsRefusedError(
-        f"{name} is running", remedy="stop all of the worker's processes, and try again"
+        f"{name} is running, but this command needs a stopped worker",
+        remedy="stop all of the worker's processes, and try again",
     )
 
 

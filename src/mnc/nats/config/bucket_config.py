@@ -360,8 +360,8 @@ def _unusable(events: StreamConfig, template: SubjectTemplate) -> NatsRefusedErr
         )
     if events.subject_delete_marker_ttl_ns and events.max_age_ns:
         return NatsRefusedError(
-            f"stream {name} leaves delete markers when events expire, and in a bucket they would "
-            "delete the documents, too",
+            f"stream {name} leaves delete markers when events expire, and those markers would "
+            "remove documents from the key-value bucket although MongoDB still has them",
             remedy=f"run: nats stream edit {shell_word(name)} --subject-del-markers-ttl=0s; "
             "or publish to another stream, or remove NATS_KV_BUCKET",
         )

@@ -121,7 +121,7 @@ class HubLimit:
             stream=stream,
             max_bytes=self._passed_bytes,
             reason="the hub has a lower max_payload than the leaf node, and disconnects the leaf "
-            "node for a larger message",
+            "node whenever a message exceeds the hub's limit",
             remedy="give the hub and the leaf node the same max_payload, or run: nats stream edit "
             f"{shell_word(stream)} --max-msg-size={self._passed_bytes:d}",
         )

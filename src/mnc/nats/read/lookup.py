@@ -320,8 +320,8 @@ class MessageLookup:
             raise NatsRefusedError(
                 f"mnc skips a monitoring or cleanup read of stream {self.api.stream}, because it "
                 "can't use a temporary consumer (NATS rejected the consumer, or the stream's "
-                "retention policy isn't `limits`); without one, NATS sends whole messages, which "
-                "can exceed max_payload and disconnect a leaf node"
+                "retention policy isn't `limits`); without a consumer, NATS sends whole messages, "
+                "which can exceed max_payload and disconnect a leaf node"
             )
         try:
             answers = await self.api.messages([query.request for query in queries])

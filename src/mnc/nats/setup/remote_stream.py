@@ -60,6 +60,6 @@ async def _check_only_stream(session: NatsSession, stream: str) -> None:
         raise NatsRefusedError(
             f"events would also be stored in stream {names[0]} of the connection's local "
             f"JetStream, in addition to the JetStream that {setting} selects",
-            remedy=f"delete that stream, or its subjects that begin with {stream}, or unset "
+            remedy=f"delete the local stream, or its subjects that begin with {stream}, or unset "
             f"{setting}",
         )
