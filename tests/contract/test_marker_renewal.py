@@ -204,7 +204,7 @@ async def test_renewing_a_marker_does_not_hide_an_event_that_was_stored_after_it
         assert numbered(await jetstream.port.read_position("users")) == (3, fence)
 
 
-async def test_a_writer_must_rewrite_a_marker_that_another_process_renewed_before_publishing(
+async def test_events_are_rejected_until_the_writer_rewrites_a_marker_that_another_renewed(
     jetstream, connect
 ):
     """After process B renews process A's marker, A's events are rejected until A writes a marker.

@@ -148,7 +148,10 @@ def _encode(value: object) -> str:
         return encode(value)
     if isinstance(value, Mapping):
         return _encode_document(value)
-    raise TypeError(f"a value of type {type(value).__name__} can't be part of a subject")
+    raise TypeError(
+        "the document's _id, or a field that NATS_SUBJECT uses, has a value of type "
+        f"{type(value).__name__}, which can't be part of a subject"
+    )
 
 
 def _encode_double(value: float) -> str:

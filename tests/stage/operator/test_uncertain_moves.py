@@ -121,6 +121,16 @@ def test_a_move_that_is_interrupted_reverted_and_repeated_skips_nothing_silently
     assert 0 < warned < 10
 
 
+def test_a_move_after_a_long_outage_warns_about_collections_created_meanwhile():
+    """The oplog has lost the creation of `users`, so the new stream lacks its first document."""
+    after = replace(_GLOBS, stream="payments")
+    outage = [*_STOP, Write("users", _WAITING), Sleep(30), Expire(1)]
+    outcome = run([_GLOBS, Sleep(4), Write("test", 0), Sleep(4), *outage, after, Sleep(9)])
+    assert not _inserts(outcome, after, _WAITING)
+    (warning,) = _warnings(outcome, "position.renewed")
+    assert "collections that were created in that period" in warning["reason"]
+
+
 def test_a_change_of_the_stream_after_an_interrupted_move_skips_nothing():
     """The checkpoint database changes, and mnc stops before it has followed the marker.
 
