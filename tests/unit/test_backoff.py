@@ -30,7 +30,7 @@ from mnc.errors import (
     ],
 )
 def test_the_restart_delay_depends_on_the_type_of_error(error, first_s, last_s):
-    """A failed lane restarts with backoff after an outage, or after a long wait for a full stream.
+    """A failed lane restarts with backoff after an outage, and every 30 s if the stream is full.
 
     The lane isn't restarted if its position has left the oplog.
     """

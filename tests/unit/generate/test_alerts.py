@@ -463,12 +463,11 @@ async def test_the_same_alerts_fire_with_full_and_reduced_metrics(is_reduced, tm
 async def test_alerts_still_fire_when_failing_collections_exceed_the_series_limit(
     monkeypatch, tmp_path
 ):
-    """If five collections have a problem but only two may have their own series, those two alert.
+    """If only some failing collections can have their own Prometheus series, those still alert.
 
-    HTTP_METRICS=problems limits how many collections get their own Prometheus series, here to two.
-    Those two must keep their series long enough for the alert to fire. A collection with a serious
-    problem (stopped) still alerts if others with a minor one (paused) have used up the limit. Rare
-    errors in several collections don't add up to an alert.
+    HTTP_METRICS=problems limits the number of such collections. A serious problem (stopped) alerts
+    even if minor ones (paused) have used up the limit. Rare errors in several collections don't add
+    up to an alert.
     """
     monkeypatch.setattr("mnc.telemetry.reduced_metrics.MAX_NAMED", 2)
     tests = []

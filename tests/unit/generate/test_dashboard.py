@@ -85,7 +85,7 @@ def test_queries_group_by_existing_labels():
 
 
 def test_a_query_must_fit_the_kind_of_its_metric():
-    """A rate of a gauge has no meaning."""
+    """The dashboard generator rejects a query for the wrong metric type, such as a gauge's rate."""
     wrong = [
         (Rate(metric="a"), "gauge"),
         (Level(metric="a"), "counter"),

@@ -74,7 +74,7 @@ def test_the_snapshot_chunk_size_adapts_when_latency_rises_and_falls():
 
 
 def test_snapshot_chunks_grow_again_after_a_run_of_huge_documents():
-    """Documents of 16 MB shrink the chunks to one document each."""
+    """A snapshot reads 16 MB documents one at a time, and then small ones by the hundreds again."""
     size = ChunkSize()
     assert _limits(size, each_bytes=16_000_000, each_s=0.2)[-1] == 1
     assert _limits(size)[-1] > 400

@@ -10,9 +10,10 @@ from mnc.position.relocation.uncertainty import unreleased_checkpoint
 
 @pytest.mark.parametrize(("saved_by", "warns"), [("ours", True), ("theirs", False), (None, False)])
 def test_only_a_checkpoint_saved_by_this_connector_causes_the_warning(saved_by, warns):
-    """Connectors with different streams may share one checkpoint collection.
+    """`mnc` warns if it left a dropped collection's checkpoint behind when it switched streams.
 
-    `saved_by` is None if a checkpoint doesn't name its connector.
+    The warning, `discovery.left_behind`, means that the last changes may be unpublished. A
+    checkpoint that names another connector, or none, causes no warning.
     """
     token = ResumeToken.before(100)
     checkpoint = OtherCheckpoint("previous", saved_by, token, Position(token=token))

@@ -460,7 +460,7 @@ def test_a_gap_in_collection_discovery_is_logged_and_counted():
 
 
 def test_recent_events_are_counted_in_ten_second_intervals():
-    """The rate per second is computed from the newest intervals."""
+    """A collection's event history has one count per ten seconds, and gives its rate per second."""
     recent = RecentEvents()
     for second in range(1000, 1020):
         recent.add(3, second)

@@ -57,7 +57,7 @@ def test_one_small_document_advances_the_checkpoints_of_twenty_thousand_idle_col
 
 
 def test_a_delayed_write_does_not_move_an_idle_collections_checkpoint_backwards():
-    """A write of position 5 reaches MongoDB after a write of position 9, and 9 still applies."""
+    """If two checkpoint writes reach MongoDB out of order, the later position still applies."""
     document, writer = _Document(), ExtensionWriter()
     serial = writer.new_serial()
     late = document.plan(writer, [serial], 5)

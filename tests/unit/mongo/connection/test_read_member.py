@@ -194,10 +194,10 @@ def test_every_member_is_tried_when_the_preferred_member_lacks_oplog_history(pre
 
 
 def test_the_member_that_is_missing_the_fewest_changes_is_chosen():
-    """A resynced replica set member lacks the pre- and post-images of earlier changes.
+    """If all replica set members lack pre- or post-images, mnc picks the one that lacks the fewest.
 
-    If every member lacks some of the images that mnc needs, mnc tries each member in turn, and then
-    reads from the one that lacks the smallest share.
+    mnc tries each member in turn to find out. A member has no pre- and post-images for the changes
+    before its last resync.
     """
     read = ReadMember(Primary())
     topology = known(PRIMARY, member("b"), member("c"))

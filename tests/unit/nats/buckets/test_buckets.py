@@ -53,10 +53,10 @@ def _of_earlier_version(**changes):
 
 
 def test_a_new_kv_bucket_has_the_replica_count_of_its_stream_and_needs_no_update():
-    """A key-value bucket that mnc has just created passes mnc's next check of its config.
+    """A new key-value bucket has as many replicas as the event stream that fills it.
 
-    NATS fills the bucket by copying ("sourcing") events from the event stream, starting at the
-    sequence number that mnc has configured.
+    The bucket copies events from the requested sequence number on, and mnc's next check of the
+    bucket's config finds nothing to change.
     """
     found = _created()
     assert found.config.fields["num_replicas"] == 3

@@ -67,7 +67,10 @@ async def _ignore(_):
     ids=["info", "start of a payload", "most of a payload", "headers"],
 )
 def test_half_a_message_is_not_completed_with_bytes_of_the_next_connection(client_type, fragment):
-    """The subscriber gets the next connection's message intact, and no task or socket leaks."""
+    """If a reconnection to NATS fails in the middle of a message, the partial data is discarded.
+
+    The subscriber gets the next connection's message intact, and no task or socket leaks.
+    """
 
     async def main():
         server = await asyncio.start_server(_Server(fragment).serve, "127.0.0.1", 0)

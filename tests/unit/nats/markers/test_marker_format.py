@@ -50,11 +50,10 @@ def test_a_rewritten_marker_keeps_the_sequence_numbers_and_unknown_fields_of_the
 
 
 def test_the_final_marker_of_a_dropped_collection_gets_a_new_fence_and_keeps_unknown_fields():
-    """When mnc stops watching a dropped collection, it writes a last marker, flagged `released`.
+    """A dropped collection's last marker invalidates the fence, so no stalled instance can publish.
 
-    That marker is a copy of the previous one, including fields from newer versions of mnc, but
-    without `renews`. That field holds an earlier marker's sequence number, and keeps it valid as
-    the fence. With `renews`, a stalled instance could wake up and publish its old batch.
+    The marker is a copy of the previous one, flagged `released`. The copy keeps fields from newer
+    versions of mnc, but omits `renews`, the field that keeps an earlier fence valid.
     """
     payload = _stored(to_json({**_POSITION, **_UNKNOWN, "renews": 5})).encode_released(covers=70)
     assert payload == to_json({**_POSITION, **_UNKNOWN, "released": True, "covers": 70})

@@ -515,28 +515,30 @@ def _planned(planner, row):
 
 @pytest.mark.parametrize("row", _ROWS.values(), ids=_ROWS)
 def test_new_and_moved_collections_get_the_expected_start_position_and_pause_state(row):
-    """A collection "moves" when mnc is reconfigured with another stream or checkpoint collection.
+    """A moved collection keeps its position and pause state, whereas a new one starts from now.
 
-    It must keep its position and stay paused if it was, whereas a new collection starts from now.
-    Each case lists the stored checkpoints and markers, and the startup steps that must result.
+    A collection "moves" when mnc is reconfigured with another stream or checkpoint collection. Each
+    case lists the stored checkpoints and markers, and the startup steps that must result.
     """
     assert _planned(plan_relocation, row) == (row.plan, list(row.answers))
 
 
 @pytest.mark.parametrize("row", _CHECKPOINTS.values(), ids=_CHECKPOINTS)
 def test_the_same_checkpoint_is_planned_whether_or_not_the_collection_has_an_owner_yet(row):
-    """In a cluster, a collection's first checkpoint is stored before an instance is assigned to it.
+    """A collection's first checkpoint is the same whether planned before or after its assignment.
 
-    That early step must choose the same start position and pause state as the owner would.
+    With several mnc instances, the checkpoint is stored before one of them is assigned to publish
+    the collection. The start position and pause state must be those that this instance would
+    choose.
     """
     assert _planned(plan_checkpoint, row) == (row.plan, list(row.answers))
 
 
 def test_checkpoint_planning_ignores_snapshot_requests_and_markers_in_other_streams():
-    """In a cluster, a collection's first checkpoint is stored before an instance is assigned to it.
+    """Planning a first checkpoint neither starts a requested snapshot nor searches other streams.
 
-    That early step doesn't start a requested snapshot, or search previously used streams for the
-    collection's marker. Both are left to the future owner, which alone may write markers.
+    With several mnc instances, the checkpoint is stored before one of them is assigned to publish
+    the collection. Both steps are left to that instance, which alone may write markers.
     """
     row = Row(_NEW._replace(requests=Requests(snapshot=SnapshotRequest(100))), _settles())
     assert _planned(plan_checkpoint, row) == (row.plan, [])

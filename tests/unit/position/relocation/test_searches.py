@@ -62,11 +62,10 @@ def test_discovery_in_a_database_resumes_from_this_connectors_latest_checkpoint(
 
 
 def test_discovery_across_databases_continues_from_this_connectors_previous_discovery():
-    """Discovery, the search for new collections, starts in all databases without a checkpoint.
+    """A first search for new collections in all databases resumes where an earlier search stopped.
 
-    It continues where this connector's previous discovery stopped (position 5), even if that
-    covered only one database. If there was none, it continues from another connector's discovery
-    across all databases (position 7), but not from one in a single database (position 9).
+    This connector's own search takes precedence, even if it is further behind and covered only one
+    database. Another connector's search is a fallback only if it covered all databases.
     """
     foreign = [
         Search(ALL_DATABASES, "theirs", False, token(7)),
