@@ -261,7 +261,10 @@ def test_follow_skips_no_message_while_nats_is_frozen(start_own_nats, monkeypatc
 
 @pytest.mark.parametrize("lost", [b"2", b"3"], ids=["in the middle", "at the end"])
 def test_a_message_that_is_dropped_in_transit_is_fetched_again(lost, start_own_nats, monkeypatch):
-    """A connection that breaks drops messages that the server counts as delivered."""
+    """The Python client returns every message in order, even if one delivery is lost.
+
+    A breaking connection can drop a message that the server counts as delivered.
+    """
     url = start_own_nats().url
     _make(url, "cs", "cs.>")
     for number in (1, 2, 3):

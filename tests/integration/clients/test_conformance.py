@@ -549,7 +549,11 @@ def test_a_consumer_survives_restarts_and_stalls_of_nats(stream, consume):
 
 
 def test_a_consumer_survives_a_nats_server_crash_and_an_offline_stream(start_own_nats, consume):
-    """The JetStream consumer is lost with its server, and the stream is briefly leaderless."""
+    """The client libraries deliver every message in order when the stream's leader is killed.
+
+    A client that starts while the stream's only replica is down logs a warning, and resumes once
+    that server is back.
+    """
     cluster = NatsCluster(start_own_nats, extra_config=nats_config())
     create_stream(cluster.url, "cs", replicas=3, duplicate_window_s=120)
     cluster.wait_replicated("cs")

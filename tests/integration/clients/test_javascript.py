@@ -55,6 +55,10 @@ def test_changes_use_the_mongodb_drivers_bson_types_with_both_import_and_require
 
 
 def test_a_rejected_promise_or_a_timeout_in_a_handler_counts_as_a_failed_attempt(project, unlinked):
-    """A JavaScript worker, which calls a handler for each change, treats both like a throw."""
+    """A JavaScript worker counts a handler's rejection or timeout towards `maxAttempts`.
+
+    That includes a rejection with `undefined` or an AbortError, and a handler that hangs and
+    ignores its abort signal.
+    """
     unlinked.insert([1])
     run_tool("node", "handlers.mjs", unlinked.nats.url, cwd=project)

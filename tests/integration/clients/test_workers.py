@@ -395,7 +395,12 @@ def test_an_update_without_its_document_reaches_the_handler_only_if_the_worker_o
 
 @pytest.mark.parametrize("payload", ["event", "debezium", "document"])
 def test_clients_decode_every_kind_of_message_in_the_stream(payload, start_stream, serve):
-    """A consumer without a filter also receives markers and dead letters."""
+    """The client libraries decode inserts, updates, markers and dead letters.
+
+    A consumer without a filter receives them all. A marker gets the action `none`, and a dead
+    letter `unreadable`. An update has its pre-image and changed fields, except with
+    `NATS_PAYLOAD=document`.
+    """
     stream = start_stream(NATS_PAYLOAD=payload, MONGO_FULL_DOCUMENT_BEFORE_CHANGE="whenAvailable")
     stream.deployment.db.create_collection("users", changeStreamPreAndPostImages={"enabled": True})
     fields = {"home": {"city": "Rome"}, "old": 1, "updateDescription": {"removedFields": ["mine"]}}

@@ -32,7 +32,10 @@ def _settings(uri, url, stream):
 async def test_check_counts_the_instances_that_are_waiting_to_form_a_cluster(
     nats_server, stream_name, nursery, others
 ):
-    """Forming a cluster needs all instances. An instance with another cluster size is ignored."""
+    """`mnc check` warns with a count such as "2 of 3 instances" while instances are missing.
+
+    An instance with a different RAFT_CLUSTER_SIZE isn't counted.
+    """
     instances = [
         Instance(url=nats_server.url, cluster=stream_name, node=NodeId(f"n{number}"))
         for number in range(others)

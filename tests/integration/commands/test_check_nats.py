@@ -153,7 +153,10 @@ def test_check_warns_about_risky_settings_of_an_existing_stream_without_changing
 
 
 def test_check_warns_about_interest_retention_until_the_stream_has_limits_retention(settings):
-    """A consumer of the events doesn't make such a stream keep dead letters or markers."""
+    """`mnc check` warns about interest retention even if the events have a durable consumer.
+
+    The stream still drops dead letters and markers, which that consumer's filter doesn't match.
+    """
     url, stream = settings["NATS_SERVER_URL"], settings["NATS_STREAM_NAME"]
     week_ns = 7 * 86_400 * 10**9
     made = create_stream(

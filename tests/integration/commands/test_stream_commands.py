@@ -175,7 +175,10 @@ def test_discarding_the_dead_letters_of_one_collection_keeps_those_of_other_coll
 
 @pytest.mark.usefixtures("three_defaults")
 def test_discard_by_sequence_number_rejects_dead_letters_outside_the_given_collection(run):
-    """A script may combine `--collection users` with `discard 7`, and both must then match."""
+    """`mnc dead-letters --collection users discard 7 8` needs both to be dead letters of `users`.
+
+    If one belongs to another collection, the command fails and removes neither.
+    """
     listed = map(json.loads, run("dead-letters", "--json").stdout.splitlines())
     seq_of = {it["id"]: str(it["seq"]) for it in listed}
     for foreign in (2, 3, 6):

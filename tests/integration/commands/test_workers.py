@@ -121,10 +121,11 @@ def test_restarting_a_worker_keeps_its_consumer_if_the_nats_user_may_not_recreat
 
 
 def test_a_worker_that_cannot_be_repartitioned_gets_its_changes_by_a_restart_and_a_rewind(deploy):
-    """`{collection}` moves within NATS_SUBJECT while the worker has an unhandled change.
+    """If `mnc workers repartition` fails, the suggested remedy delivers the unhandled changes.
 
-    No subject filter matches both the old and the new subjects, so `mnc workers repartition` fails.
-    The test follows the remedy that the error names.
+    NATS_SUBJECT changes so that no filter matches both the old and the new subjects of a worker (a
+    consumer built on the client library). After `mnc workers restart --from now` and `mnc rewind`,
+    the worker gets the changes that were published under either layout.
     """
     deployment = deploy(collections=("users",), make_stream=False)
     connector = deployment.start_ready()

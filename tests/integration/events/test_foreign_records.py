@@ -59,7 +59,11 @@ def test_a_foreign_unique_index_on_the_checkpoint_collection_is_reported_by_name
 
 
 def test_two_connectors_that_share_a_checkpoint_collection_both_report_it(deploy, start_own_nats):
-    """Checkpoints hold requests such as `mnc pause`, which could reach the wrong connector."""
+    """Two independent connectors with the same checkpoint collection both become not ready.
+
+    `mnc check` fails too. Checkpoints hold requests such as `mnc pause`, which could reach the
+    wrong connector.
+    """
     deployment = deploy(collections=["users"])
     connectors = deployment.start_ready(), deployment.start(NATS_SERVER_URL=start_own_nats().url)
     for connector in connectors:

@@ -174,7 +174,11 @@ def test_the_documented_permissions_suffice_to_maintain_a_key_value_bucket(serve
 
 
 def test_the_documented_permissions_suffice_to_run_a_cluster(server, deploy, tmp_path):
-    """One instance's /status shows every collection's owner, and reports an unresponsive owner."""
+    """Three mnc instances form a cluster and fail over with only the manual's NATS permissions.
+
+    They also exchange their status: `/status` shows which instance owns each collection, and
+    reports an instance that doesn't answer.
+    """
     names = {"users", "movies", "orders", "carts", "stock", "visits"}
     deployment = deploy(nats_server=server, make_stream=False, collections=tuple(names), **_LOGIN)
     uses = ("mnc serve", "NATS_OVERSIZE=objectstore", "several instances", "mnc check")

@@ -298,7 +298,10 @@ def test_operators_are_warned_before_the_stream_is_full(deploy, start_own_nats):
 
 
 def test_check_recommends_a_max_age_for_a_stream_without_limits(settings):
-    """The stream doesn't exist yet, so `mnc check` judges limits and replicas by the settings."""
+    """`mnc check` suggests NATS_STREAM_MAX_AGE if mnc would create a stream without limits.
+
+    The check also reports a problem if that stream would need three replicas on a single server.
+    """
     assert "set NATS_STREAM_MAX_AGE" in run_check(settings, "--json").text("NATS", "limits")
     limited = run_check(settings | {"NATS_STREAM_MAX_AGE": "7d"}, "--json")
     assert limited.level("NATS", "limits") == "ok"
@@ -382,7 +385,12 @@ def test_the_documented_erasure_commands_remove_one_document_from_nats(deploy, s
 
 @pytest.mark.parametrize("stream", ["other", "missing"])
 def test_the_erasure_script_rejects_the_events_of_another_stream(start_own_nats, stream):
-    """`mnc tail` can take the stream's name from the TOML file, which the script doesn't read."""
+    """`erase_document.py` erases nothing if NATS_STREAM_NAME names a wrong or missing stream.
+
+    The script deletes the events that `mnc tail` lists, by sequence number. In another stream,
+    those numbers belong to unrelated messages. The mix-up can happen because only `mnc tail` reads
+    the stream's name from the TOML file.
+    """
     url = start_own_nats().url
     ask_jetstream(url, "STREAM.CREATE.other", {"name": "other", "subjects": ["other.>"]})
     publish_message(url, "other.orders.insert.9", b"{}")

@@ -217,7 +217,10 @@ def _of(kind):
 
 
 def test_a_thousand_collections_show_a_total_rate_and_can_be_sorted(open_tab):
-    """By default, a collection that is about to fall out of the oplog window is listed first."""
+    """The web UI sums the event rates of all collections, and sorts the list by rate or by lag.
+
+    By default, a collection that is about to fall out of the oplog window is listed first.
+    """
     lanes = [collection(f"shop.c{n}", recent=Recent(per_s=1, counts=[])) for n in range(1000)]
     lanes[700] |= {"troubles": [_of(Kind.OPLOG_ENDING)], "oplog_time_left_s": 600}
     lanes[800] |= {"recent": {"per_s": 501, "counts": []}}  # as another instance sends it

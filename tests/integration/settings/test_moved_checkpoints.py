@@ -31,6 +31,10 @@ def _publish_across_restart(deployment, **settings):
 
 
 def test_another_checkpoint_collection_loses_nothing_if_the_glob_excludes_the_old_one(deploy):
+    """Changes made while mnc is down are published after MONGO_RESUME_TOKENS_COLLECTION changes.
+
+    mnc watches `*`, so the restart also excludes the old checkpoint collection from that glob.
+    """
     deployment = deploy(collections=["users"])
     _publish_across_restart(
         deployment,
@@ -41,7 +45,11 @@ def test_another_checkpoint_collection_loses_nothing_if_the_glob_excludes_the_ol
 
 
 def test_another_default_database_loses_nothing_if_the_glob_names_the_old_one(deploy):
-    """The subjects of later events include the old database's name."""
+    """Changes made while mnc is down are published after MONGO_DATABASE changes.
+
+    The default database, which holds the checkpoints, goes from `shop` to `crm`, and the watched
+    glob from `*` to `shop.*`. Subjects omit only the default database, so they now include `shop`.
+    """
     deployment = deploy(collections=["users"])
     shop, crm = deployment.database, f"{deployment.database}_crm"
     _publish_across_restart(deployment, MONGO_DATABASE=crm, MONGO_WATCH_COLLECTIONS=f"{shop}.*")

@@ -86,7 +86,12 @@ def test_two_streams_each_get_their_collections_events_exactly_once_across_a_cra
 def test_dead_letters_are_retried_in_a_sections_stream_with_its_own_retention(
     deploy, start_own_nats, tmp_path
 ):
-    """The command selects that stream with NATS_STREAM_NAME, which `mnc serve` would reject."""
+    """`mnc dead-letters retry` republishes a document whose collection has its own stream.
+
+    A `[[collections]]` section gives `users` the stream `audit` and a maximum age. The command must
+    accept `NATS_STREAM_NAME=audit` to select that stream, although `mnc serve` would reject that
+    combination of settings.
+    """
     path = tmp_path / "mnc.toml"
     path.write_text(
         '[[collections]]\nmatch = "users"\nnats_stream_name = "audit"\nnats_stream_max_age = "365d"'
@@ -107,7 +112,11 @@ def test_dead_letters_are_retried_in_a_sections_stream_with_its_own_retention(
 
 
 def test_tail_names_the_stream_of_a_collection_that_a_section_publishes_elsewhere(split):
-    """Otherwise the empty output would look as if the collection had no events."""
+    """If a collection has its own stream, `mnc tail` suggests setting NATS_STREAM_NAME to it.
+
+    The command reads only the default stream, so without the hint, the empty output would look as
+    if the collection had no events.
+    """
     done = split.deployment.run("tail", "--from", "start", "--until-now", "--collection", "pay_in")
     assert done.stdout == ""
     assert f"set NATS_STREAM_NAME={split.stream}" in done.stderr

@@ -91,7 +91,10 @@ def test_a_standby_holds_no_lock_while_an_older_sink_version_owns_the_table(post
 
 
 def test_a_read_only_connection_is_replaced(postgres):
-    """After a failover of Postgres, only a new connection leads to the new primary."""
+    """After a write fails as read-only, the Postgres sink's pool opens a new connection.
+
+    After a failover of Postgres, only a new connection leads to the new primary.
+    """
 
     async def write_twice():
         async with _running_pool(postgres) as connections:
