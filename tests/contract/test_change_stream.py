@@ -98,7 +98,11 @@ async def test_a_resume_token_is_rejected_if_mongodb_has_no_event_at_its_time(mo
 
 
 async def test_a_resume_token_with_a_matching_time_but_another_collection_uuid_is_rejected(mongo):
-    """The time alone doesn't identify a cluster: busy clusters often have events at one time."""
+    """A resume token is accepted only if the oplog has its event, not just any event at that time.
+
+    mnc uses this check to detect a token from another MongoDB cluster. Two busy clusters often have
+    events with the same cluster time.
+    """
     start = await mongo.source.current_token()
     await mongo.insert("users", 1)
     (change,) = await read_after(mongo.source, ["users"], start, count=1)

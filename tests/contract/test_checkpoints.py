@@ -153,7 +153,12 @@ async def test_the_store_returns_a_collections_checkpoints_for_all_other_streams
 async def test_a_checkpoint_for_another_stream_is_provisional_until_it_records_a_marker(
     mongo_store,
 ):
-    """A start that was interrupted leaves such a checkpoint, which mustn't hide an older marker."""
+    """A checkpoint is listed as provisional if it has no marker's sequence number yet.
+
+    When a collection moves to a new JetStream stream, mnc lists its checkpoints for other streams
+    to choose where to resume. An interrupted start leaves a provisional checkpoint, which must not
+    take precedence over an older marker.
+    """
     await mongo_store.store("interrupted").create(NAMESPACE, checkpoint(5, stream_seq=0))
     await mongo_store.store("used").save(NAMESPACE, checkpoint(5, stream_seq=1))
     found = await mongo_store.store("cs").other_checkpoints(NAMESPACE)

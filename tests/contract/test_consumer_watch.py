@@ -64,7 +64,11 @@ async def stream(jetstream, nats_session):
 
 
 async def test_a_consumer_is_reported_when_its_unprocessed_events_are_about_to_expire(stream):
-    """Both undelivered and unacknowledged events count. After expiry, a loss is reported."""
+    """A consumer is reported as `consumer_behind` when an event in its backlog nears `max_age`.
+
+    The backlog includes both undelivered and unacknowledged events. If the event is still
+    unacknowledged after `max_age`, the report changes to `consumer_lost_events`.
+    """
     at_s = await stream.write("users")
     for name in ("stopped", "stuck", "done"):
         await stream.add(name, "users")

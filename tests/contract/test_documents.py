@@ -160,7 +160,10 @@ async def test_a_snapshot_with_a_query_reads_only_the_matching_documents(users, 
 
 
 async def test_a_query_finds_more_ids_than_fit_into_a_reply(users):
-    """MongoDB ends a reply at 16 MiB, which must not be taken for the end of the matches."""
+    """A snapshot's query finds all matching documents, even if their ids total more than 16 MiB.
+
+    MongoDB ends a reply at that size, which must not be taken for the end of the matches.
+    """
     ids = [f"{number:03}{40_000 * 'x'}" for number in range(450)]
     users.collection.insert_many({"_id": each} for each in ids)
     found, _ = await users.search_all("{}", limit=1000)
@@ -292,7 +295,7 @@ async def test_a_snapshot_chunk_is_read_through_the_id_index(
 
 @pytest.mark.parametrize("pipeline", [NO_PIPELINE, _ANY], ids=["whole", "piped"])
 async def test_a_snapshot_ends_when_its_collection_is_dropped(users, pipeline):
-    """If the collection is recreated, its new documents arrive as change events instead."""
+    """After the collection is dropped, a snapshot's next read returns no documents and no error."""
     users.collection.insert_one({"_id": 1})
     first = await users.read(pipeline=pipeline)
     users.collection.drop()

@@ -64,6 +64,7 @@ async def test_instances_that_register_a_raft_group_concurrently_agree_on_one_re
 
 
 async def test_raft_group_records_are_separate_for_each_cluster_and_stream(registers):
+    """MongoDB holds one Raft group record for each pair of mnc cluster name and stream name."""
     await registers.register().store(_record("first"))
     assert await registers.register(cluster="other").read() is None
     assert await registers.register(stream="other").read() is None

@@ -251,7 +251,10 @@ async def test_a_changed_bucket_source_is_a_conflict_unless_the_server_has_resta
 
 
 async def test_a_full_bucket_is_reported(start_own_nats, nursery):
-    """nats-server stops copying events into a full bucket without reporting an error."""
+    """Checking a key-value bucket that has reached its `max_bytes` raises `StreamFullError`.
+
+    nats-server itself reports no error: it just stops copying events into the bucket.
+    """
     it = await _begin(server := start_own_nats(), nursery)
     await it.bucket.ensure(_FORM)
     change_stream(server.url, "KV_users", max_bytes=5000)

@@ -443,10 +443,11 @@ async def test_successive_cleanups_check_the_payloads_of_key_value_entries_a_few
 
 
 async def test_cleanup_checks_more_payloads_when_more_have_been_written(payloads, entries):
-    """At a fixed rate of checks, frequent updates would fill the object store with unused payloads.
+    """After a burst of uploads, a single cleanup removes all the payloads that they replaced.
 
-    Values too large for a key-value bucket are kept in an object store. A periodic cleanup needs
-    one request per payload to check whether its key still refers to it.
+    Values too large for a key-value bucket are kept in an object store. A periodic cleanup checks a
+    limited number of them, and removes those that no key refers to. With a fixed limit, frequent
+    updates would fill the object store with unused payloads.
     """
     values, keys = entries
     await payloads.store.sweep(0)

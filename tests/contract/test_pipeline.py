@@ -229,7 +229,10 @@ async def test_a_filter_on_document_fields_still_passes_drop_and_rename_events(
 async def test_a_set_stage_does_not_create_a_full_document_in_an_event_that_has_none(
     piped, fields, lookup, expected
 ):
-    """Consumers would store a document that has only the added fields."""
+    """A null or absent `fullDocument` stays that way if MONGO_PIPELINE sets fields inside it.
+
+    Otherwise, consumers would store a document that has only the added fields.
+    """
     no_delete = {"$match": {"operationType": {"$ne": "delete"}}}
     mongo = piped(no_delete, {"$set": fields}, full_document=lookup)
     start = await mongo.source.current_token()
@@ -311,7 +314,10 @@ async def test_a_filter_can_match_computed_fields_even_if_the_event_has_no_full_
 
 
 async def test_a_computed_field_does_not_fail_if_the_event_has_no_full_document(piped):
-    """A failure would stop the collection whenever an updated document has since been deleted."""
+    """MONGO_PIPELINE expressions such as `$size` raise no error if `fullDocument` is null.
+
+    An error would stop the collection whenever an updated document has since been deleted.
+    """
     gone = "$fullDocument.gone"
     empty, zero = {"$substrCP": [gone, 0, 4]}, {"$sum": gone}
     failing = [

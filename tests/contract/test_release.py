@@ -61,10 +61,11 @@ async def test_a_leader_that_missed_a_cleanup_of_dropped_collections_cannot_adva
 
 
 async def test_a_release_gives_the_checkpoint_collection_an_id_if_it_has_none(mongo_store):
-    """A checkpoint collection that is dropped while mnc runs comes back without its random id.
+    """Recording a cleanup of dropped collections (a "release") creates a missing id, only once.
 
-    The stream records each release with that id. If it were missing, mnc wouldn't warn when a later
-    switch to another checkpoint collection skips or repeats the changes of a dropped collection.
+    The checkpoint collection loses its random id if it is dropped while mnc runs. Without the id,
+    mnc couldn't warn that a later switch to another checkpoint collection may skip or repeat the
+    changes of a dropped collection.
     """
     store, record = mongo_store.store(), _record(5)
     await store.discovery.save_position(_DISCOVERY, token(4), _GLOBS, last=None)

@@ -51,7 +51,10 @@ async def users(store, database):
 async def test_a_snapshot_request_stays_pending_until_the_owner_completes_it(
     store, requests, users
 ):
-    """Neither saving a checkpoint nor completing an earlier request removes the request."""
+    """An `mnc snapshot` request stays in the checkpoint until that same request is marked as done.
+
+    Neither saving a new position nor completing an earlier snapshot request removes it.
+    """
     assert await store.all_requests() == {}
     assert await requests.snapshot(users)
     _, first = await store.load_with_requests(users)
@@ -71,7 +74,10 @@ async def test_a_snapshot_request_stays_pending_until_the_owner_completes_it(
 async def test_cli_commands_can_read_a_collections_state_from_a_damaged_checkpoint(
     requests, users, mongo_client, database
 ):
-    """The service reports the damage, and a command must not crash with a traceback."""
+    """If a checkpoint's `snapshot` field is malformed, commands see no running snapshot.
+
+    A command must not crash with a traceback. Reporting the damage is left to `mnc serve`.
+    """
     documents = mongo_client[database][TOKENS_COLLECTION]
     await trio.to_thread.run_sync(documents.update_many, {}, {"$set": {"snapshot": False}})
     assert not (await requests.state(users)).is_copying
@@ -108,7 +114,10 @@ async def test_the_forget_command_replaces_a_damaged_request(
 async def test_a_damaged_request_causes_an_error_only_for_its_own_collection(
     store, requests, users, mongo_client, database
 ):
-    """The requests for other collections are still returned."""
+    """A malformed `mnc snapshot` request makes loading that collection's checkpoint fail.
+
+    Listing all pending requests skips the malformed one, and returns those of other collections.
+    """
     orders = Namespace(database=database, collection="orders")
     await store.create(orders, checkpoint(1, stream_seq=0))
     for namespace in (users, orders):

@@ -188,10 +188,11 @@ async def test_the_cleanup_of_a_dropped_collection_does_not_roll_up_unacknowledg
 
 @pytest.mark.parametrize("discard", ["new", "old"])
 async def test_a_postponed_marker_rollup_runs_early_if_the_stream_is_nearly_full(stream, discard):
-    """`mnc` delays removing old markers to protect consumers, but not until the stream is full.
+    """Old markers are removed early from a nearly full stream, but only with `discard: new`.
 
-    A rollup is a message whose `Nats-Rollup` header removes the earlier markers on its subject.
-    With `discard: new`, a full stream would reject that message too.
+    A rollup is a message whose `Nats-Rollup` header removes the earlier markers on its subject. mnc
+    postpones it to protect consumers, but a full stream with `discard: new` would reject it. With
+    `discard: old`, the rollup stays postponed.
     """
     await stream.harness.amend({"max_msgs": 2 * _BATCHES + 20, "discard": discard})
     await stream.add_consumer("explicit")

@@ -146,10 +146,10 @@ async def test_the_payload_bucket_does_not_take_storage_that_events_already_occu
 async def test_the_size_limit_can_be_changed_after_the_payload_bucket_was_created(
     start_own_nats, before_mib, after_mib
 ):
-    """When NATS_STREAM_MAX_BYTES changes, the bucket gives up reserved storage that it doesn't use.
+    """Setting, raising or lowering NATS_STREAM_MAX_BYTES causes no warning, and uploads still work.
 
-    The payload bucket is the object store for large events. If NATS can't reserve the full size
-    limit for both the stream and the bucket, mnc divides the storage between them.
+    The payload bucket is the object store for large events. After the change, the size limits of
+    the stream and the bucket are each at most the new value, and together at least that value.
     """
     async with _connected(start_own_nats(extra_config=_VOLUME)) as world:
         await world.start(before_mib)

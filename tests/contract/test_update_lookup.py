@@ -64,7 +64,7 @@ def _copying(expression):
 
 
 async def test_bulk_lookup_finds_documents_by_every_type_of_id(db, compare):
-    """A third of the documents are deleted before the lookup, so their `fullDocument` is null.
+    """For each BSON type of `_id`, an update gets its document, or null if that was deleted.
 
     In a bulk lookup, mnc fetches `fullDocument` for many update events with one query, instead of
     using MongoDB's slower `updateLookup`.

@@ -112,7 +112,10 @@ def test_the_version_follows_semantic_versioning():
 
 
 def test_the_newest_release_in_the_changelog_is_the_package_version():
-    """The changelog starts with an Unreleased section, and every other section has a date."""
+    """The first dated section of CHANGELOG.md, if there is one, has mnc's current version.
+
+    The changelog must start with an Unreleased section, and every other section must have a date.
+    """
     changelog = (ROOT / "CHANGELOG.md").read_text()
     assert re.findall(r"^## \[(.+?)\]", changelog, re.MULTILINE)[0] == "Unreleased"
     released = re.findall(r"^## \[(\d.*?)\] - \d{4}-\d\d-\d\d$", changelog, re.MULTILINE)

@@ -22,7 +22,10 @@ def test_compose_services_named_in_the_manual_exist():
 
 
 def test_compose_and_the_development_cluster_run_the_recommended_nats_server():
-    """The manual and `mnc check` recommend the same version."""
+    """compose.yaml and .k8s/infra/nats.yaml use the nats-server version that mnc recommends.
+
+    The manual must name that version too.
+    """
     version = ".".join(map(str, RECOMMENDED_NATS))
     assert f"This manual assumes nats-server {version} or newer" in _TEXT
     for name in ("compose.yaml", ".k8s/infra/nats.yaml"):

@@ -57,7 +57,10 @@ def test_the_helm_chart_deploys_no_postgres_sink_by_default(tmp_path):
 
 
 def test_the_chart_deploys_the_same_postgres_sink_as_kustomize(tmp_path):
-    """Enabling the sink changes none of mnc's manifests, so no mnc instance restarts."""
+    """Enabling the sink in the Helm chart adds the resources that kustomize renders for it.
+
+    mnc's own manifests stay unchanged, so no mnc instance restarts.
+    """
     values = {"image": {"repository": "mnc", "tag": "x"}}
     before = templated(values, tmp_path)
     after = templated({**values, "postgresSink": _ENABLED}, tmp_path)

@@ -98,7 +98,11 @@ def test_the_launcher_passes_special_characters_in_settings_unchanged(launch, se
 
 
 def test_the_launcher_accepts_a_space_between_an_option_and_its_value(launch, settings):
-    """As one argument, the sink would take the line `--schema analytics` for a collection."""
+    """The Postgres sink's start script passes the line `--schema x` on as `--schema=x`.
+
+    Each line of the `arguments` file becomes one argument, and the sink would take an argument with
+    a space for a collection name. Lines after `--` are passed on unchanged.
+    """
     lines = ["--schema analytics", "--http-port\t 3100", "--view ", "--", "--a name"]
     (settings / "arguments").write_text("\n".join(lines))
     assert launch()[0] == ["--schema=analytics", "--http-port=3100", "--view", "--", "--a name"]

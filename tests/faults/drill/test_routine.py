@@ -127,7 +127,10 @@ def test_normal_expiry_of_messages_fires_no_alert(scene):
 
 
 def test_the_backlog_of_a_nightly_consumer_fires_no_alert(scene):
-    """A bulk import leaves 2 MB of unread events, far below the stream's limit of 100 MiB."""
+    """An idle consumer's backlog fires no alert while the stream is far below its size limit.
+
+    A consumer that runs only once a night normally has such a backlog.
+    """
     scene.deploy(NATS_STREAM_MAX_BYTES="100MiB").start()
     with _without_alerts(scene):
         scene.add_consumer("nightly", f"{scene.deployment.stream}.users.>")
