@@ -217,10 +217,10 @@ async def test_a_lane_that_restarts_while_the_change_stream_opens_gets_its_event
 
 @virtual_time
 async def test_a_lane_still_counts_as_started_while_a_mongodb_reply_is_partly_delivered():
-    """A reply has two events of a collection, but the byte budget only has room for the first.
+    """Waiting for memory halfway through a change stream reply doesn't reset a lane's progress.
 
-    The collection's position must stay at the first event. The lane must not forget that the change
-    stream has reached its start position (`has_advanced`), or it wouldn't be reported as recovered.
+    Only the first of two events fits in memory, so the collection's position is at that event.
+    `has_advanced`, the flag with which a restarted lane reports its recovery, must stay set.
     """
     reading = Reading(budget_bytes=1)
     users = reading.route("users")

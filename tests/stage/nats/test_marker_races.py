@@ -114,11 +114,11 @@ async def test_a_renewed_marker_does_not_hide_a_late_event_of_the_previous_owner
 @pytest.mark.parametrize("state", ["paused", "running", "resumed"])
 @virtual_time
 async def test_the_marker_before_a_lost_one_is_renewed_only_while_the_collection_is_paused(state):
-    """The stream loses a collection's last marker in a power failure, but keeps an earlier one.
+    """If NATS loses a collection's last marker, the previous one is kept alive only during a pause.
 
-    A paused collection needs that marker to publish the lost events later, so it mustn't expire. A
-    running lane still has the lost marker's sequence number as its fence. A copy could get that
-    number, and the lane would then publish after a gap.
+    mnc rewrites ("renews") that marker so that it doesn't expire before the lost events can be
+    republished. For a running lane this is unsafe: the rewritten marker could get the lost one's
+    sequence number, so the lane would pass its fence and never notice the loss.
     """
     server = FakeNatsServer(unix_time)
     async with _owner(server) as port:

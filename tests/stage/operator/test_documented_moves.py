@@ -94,7 +94,11 @@ class _Scenario:
 def test_a_collection_created_after_a_drop_takes_its_pending_changes_to_a_new_stream(
     before, after, dropped
 ):
-    """An earlier drop, of `users` or of another collection, must not apply to the new `users`."""
+    """A paused collection loses no insert when it switches streams, despite an earlier drop.
+
+    `users` or another collection is dropped. `users` is then created, paused and written to. After
+    a restart with another stream for `users`, mnc must not treat it as dropped.
+    """
     scenario = _Scenario(before)
     scenario.drop(dropped)
     scenario.pause("users")
@@ -103,7 +107,11 @@ def test_a_collection_created_after_a_drop_takes_its_pending_changes_to_a_new_st
 
 
 def test_a_recreated_collection_ignores_its_checkpoint_from_before_the_drop():
-    """That old position has left the oplog. No change was skipped, so mnc must not warn."""
+    """A checkpoint left over from a previous stream causes no false warning of an oplog gap.
+
+    The collection switches to another NATS stream, is dropped, and is recreated while mnc is down.
+    The old checkpoint's position has left the oplog by then, but no change was skipped.
+    """
     scenario = _Scenario(_GLOBS)
     scenario.write("users")
     scenario.restart(_SECTION)
@@ -120,7 +128,10 @@ def test_a_recreated_collection_ignores_its_checkpoint_from_before_the_drop():
 def test_a_collection_stays_paused_if_the_cluster_is_renamed_and_its_stream_then_changes(
     selection, move
 ):
-    """`run` reports any event that is published during the pause."""
+    """A pause survives a restart with a new RAFT_CLUSTER_NAME, and another with a new stream.
+
+    Nothing is published during the pause, and no insert is missing after the collection is resumed.
+    """
     scenario = _Scenario(replace(_GLOBS, selection=selection))
     scenario.pause("users")
     scenario.restart(replace(scenario.start, cluster="renamed"))

@@ -97,10 +97,11 @@ def test_the_rewind_suggested_by_a_warning_recovers_skipped_changes(before, afte
 @pytest.mark.slow
 @pytest.mark.parametrize("selection", ["names", "globs", "all databases"])
 def test_a_move_that_is_interrupted_reverted_and_repeated_skips_nothing_silently(selection):
-    """A paused collection moves to another stream and checkpoint database, and mnc is killed.
+    """An interrupted change of stream and checkpoint database skips no insert without a warning.
 
-    It then runs with the previous stream, and moves again. Wherever the kill comes, the insert from
-    the pause is published, or a warning has the `mnc rewind` command that publishes it.
+    A collection is paused with an unpublished insert. mnc starts with both new settings and is
+    killed, runs with the old stream, and then with the new stream again. After `mnc resume`, the
+    insert is published, or a warning suggests `mnc rewind`, which publishes the insert.
     """
     before = replace(_NAMES, selection=selection)
     after = replace(before, stream="payments", home="office")
@@ -122,7 +123,11 @@ def test_a_move_that_is_interrupted_reverted_and_repeated_skips_nothing_silently
 
 
 def test_a_move_after_a_long_outage_warns_about_collections_created_meanwhile():
-    """The oplog has lost the creation of `users`, so the new stream lacks its first document."""
+    """`mnc` warns if it restarts with another NATS stream after changes have left the oplog.
+
+    A collection that matches a glob was created during the downtime, and its first insert is lost.
+    The warning must mention collections that were created in that period.
+    """
     after = replace(_GLOBS, stream="payments")
     outage = [*_STOP, Write("users", _WAITING), Sleep(30), Expire(1)]
     outcome = run([_GLOBS, Sleep(4), Write("test", 0), Sleep(4), *outage, after, Sleep(9)])
@@ -132,10 +137,11 @@ def test_a_move_after_a_long_outage_warns_about_collections_created_meanwhile():
 
 
 def test_a_change_of_the_stream_after_an_interrupted_move_skips_nothing():
-    """The checkpoint database changes, and mnc stops before it has followed the marker.
+    """No insert is lost if the NATS stream is changed after an unfinished start.
 
-    The oplog is too short for discovery, the search for new collections, to go back. So the new
-    checkpoint has the current time, which the next stream must not inherit.
+    That start used a new checkpoint database, and may have written a checkpoint at the current time
+    before it read the marker. Resuming from that checkpoint in the new stream would skip an insert
+    that was made while mnc was down.
     """
     before = replace(_NAMES, selection="all databases")
     interrupted = replace(before, home="office")
@@ -170,7 +176,12 @@ def test_a_paused_collection_loses_nothing_if_its_stream_changes_after_an_interr
 
 
 def test_a_paused_collection_follows_its_marker_to_a_new_stream_after_the_cluster_was_renamed():
-    """The checkpoint database changes too, so only the old marker has the position and pause."""
+    """Changing RAFT_CLUSTER_NAME doesn't keep mnc from finding a marker in its previous stream.
+
+    A collection is paused with an unpublished insert. The first restart changes RAFT_CLUSTER_NAME.
+    The second changes the stream and the checkpoint database, so mnc must take the position and the
+    pause from the marker in the old stream. After a resume, the new stream gets the insert once.
+    """
     renamed = replace(_NAMES, cluster="renamed")
     after = replace(renamed, stream="payments", home="office")
     steps = [_NAMES, *_PUBLISH, Pause("users"), Sleep(4), Write("users", _WAITING), *_STOP]
@@ -180,10 +191,11 @@ def test_a_paused_collection_follows_its_marker_to_a_new_stream_after_the_cluste
 
 
 def test_a_paused_collection_that_returns_to_a_stream_loses_no_change_if_its_database_is_dropped():
-    """Dropping the database also drops the checkpoints, which record the pause.
+    """An insert made during a pause survives a return to an earlier stream and a database drop.
 
-    The drop comes before the restart, after it, or during one of mnc's first calls to the servers.
-    In the first two cases, the simulation also checks that the collection stays paused.
+    The drop deletes the checkpoints, which record the pause. It comes before the restart with the
+    earlier stream, after it, or during startup. In the first two cases, the collection must also
+    stay paused.
     """
     away = [_NAMES, *_PUBLISH, *_STOP, replace(_NAMES, stream="payments"), Sleep(5)]
     paused = [*away, Pause("users"), Sleep(5), Write("users", _WAITING), *_STOP]
@@ -196,7 +208,11 @@ def test_a_paused_collection_that_returns_to_a_stream_loses_no_change_if_its_dat
 
 
 def test_a_collection_that_is_recreated_after_a_move_causes_no_warning_about_its_old_position():
-    """It was dropped just before the move, so the previous stream still has its marker."""
+    """A marker that a dropped collection left in the previous NATS stream causes no false alarm.
+
+    The collection is dropped, mnc restarts with another stream, and an insert recreates the
+    collection. The insert is published once, and `position.found_elsewhere` isn't logged.
+    """
     after = replace(_GLOBS, stream="payments")
     dropped = [_GLOBS, *_PUBLISH, Drop("users"), Sleep(4), *_STOP]
     outcome = run([*dropped, after, Sleep(9), Write("users", _WAITING), Sleep(9)])
@@ -233,7 +249,12 @@ def lasting_markers(monkeypatch):
 def test_switching_from_a_glob_to_names_warns_of_skipped_changes_if_markers_never_expire(
     selection, section
 ):
-    """The collection is dropped, and recreated while mnc is down."""
+    """`mnc` warns of a skipped insert even if the stream keeps the markers of dropped collections.
+
+    A collection that a glob matched is dropped. While mnc is down, an insert recreates it, and the
+    settings change to list it by name. mnc skips the insert, and the `mnc rewind` command from the
+    warning publishes it.
+    """
     after = replace(_NAMES, section=section)
     before = replace(after, selection=selection)
     steps = [before, *_RELEASE, *_STOP, Write("users", _WAITING), after, Sleep(5)]
@@ -245,9 +266,11 @@ def test_switching_from_a_glob_to_names_warns_of_skipped_changes_if_markers_neve
 
 @pytest.mark.usefixtures("lasting_markers")
 def test_listing_a_recreated_collection_by_name_warns_even_after_the_default_stream_changed():
-    """Drops are recorded under `NATS_STREAM_NAME`, even if a collection has a stream of its own.
+    """Changing NATS_STREAM_NAME doesn't suppress a later warning that changes may be missing.
 
-    After that name changes, mnc must still find the record, to warn that changes may be missing.
+    The warning is due if a collection that a glob matched is dropped, recreated while mnc is down,
+    and then listed by name. mnc recorded the drop under the old NATS_STREAM_NAME, although the
+    collection has a stream of its own, and must still find that record.
     """
     moved = replace(_SECTION, stream="reports")
     steps = [_SECTION, *_RELEASE, *_STOP, moved, Sleep(9), *_STOP, Write("users", _WAITING)]
@@ -257,10 +280,11 @@ def test_listing_a_recreated_collection_by_name_warns_even_after_the_default_str
 
 @pytest.mark.usefixtures("lasting_markers")
 def test_listing_a_recreated_collection_by_name_warns_even_if_nats_is_down_at_the_restart():
-    """`test.test` is dropped, recreated while mnc is down, and then listed by name beside a glob.
+    """A NATS outage at startup doesn't suppress the warning that changes may be missing.
 
-    While NATS is down, mnc already records the collection as watched again. That must not hide the
-    drop, because of which its first changes may be missing.
+    The warning is due if a collection that a glob matched is dropped, recreated while mnc is down,
+    and then listed by name. During the outage, mnc already records the collection as watched again,
+    which must not hide the earlier drop.
     """
     steps = [_GLOBS, Sleep(4), Write("test", 0), Sleep(4), Drop("test"), Sleep(45), *_STOP]
     steps += [Write("test", _WAITING), Sleep(4), Outage("nats", 20)]
@@ -322,7 +346,12 @@ def test_pending_changes_of_a_paused_and_dropped_collection_can_be_recovered_in_
 def test_a_warning_names_a_dropped_collection_that_moves_with_pending_changes(
     before, after, history
 ):
-    """The warning's remedy publishes the pending changes, and ends the warning."""
+    """`discovery.left_behind` names a dropped collection whose last changes weren't published.
+
+    The collection is paused, written to and dropped. mnc then restarts with another stream for it,
+    where the glob can't find it. Listing the collection by name and resuming it publishes the
+    changes, and later starts don't repeat the warning.
+    """
     steps = [before, *history, *_PUBLISH, Pause("users"), Sleep(5), Write("users", _WAITING)]
     steps += [Drop("users"), Sleep(15), *_STOP, after, Sleep(5)]
     outcome = run(steps)
@@ -338,7 +367,12 @@ def test_a_warning_names_a_dropped_collection_that_moves_with_pending_changes(
 
 
 def test_a_rewind_recovers_a_dropped_collection_that_starts_with_a_snapshot():
-    """In its new stream, an empty snapshot takes the place of the pending changes."""
+    """`mnc rewind` publishes a dropped collection's changes that an initial snapshot skipped.
+
+    The collection is paused, written to and dropped, and then gets another stream, with snapshots
+    enabled. Listing it by name only takes an empty snapshot, so the warning must also suggest a
+    rewind.
+    """
     after = replace(_SECTION, snapshots=True)
     steps = [_GLOBS, *_PUBLISH, Pause("users"), Sleep(5), Write("users", _WAITING), Drop("users")]
     steps += [Sleep(15), *_STOP, after, Sleep(5), *_STOP]
@@ -353,7 +387,11 @@ def test_a_rewind_recovers_a_dropped_collection_that_starts_with_a_snapshot():
 
 
 def test_a_collection_that_is_dropped_after_its_move_causes_no_warning():
-    """Its checkpoint for the previous stream remains, although all its changes are published."""
+    """A checkpoint left over from a previous stream isn't mistaken for unpublished changes.
+
+    The collection switches to another NATS stream and is then dropped. All its changes were
+    published, so the next start must not log `discovery.left_behind`.
+    """
     steps = [_GLOBS, *_PUBLISH, *_STOP, _SECTION, Sleep(5), Drop("users"), Sleep(45)]
     outcome = run([*steps, *_STOP, _SECTION, Sleep(5)])
     assert _warnings(outcome, "discovery.released")
@@ -380,9 +418,10 @@ def test_duplicates_after_switching_back_to_an_old_checkpoint_database_cause_a_w
 
 
 def test_duplicates_cause_a_warning_if_the_checkpoints_were_dropped_with_the_collection():
-    """The database with both `users` and the checkpoints is dropped while mnc runs.
+    """`mnc` warns of duplicates from an outdated checkpoint, even if the newer one was dropped.
 
-    MONGO_URI then returns to a database with an outdated checkpoint, so an insert is repeated.
+    MONGO_URI is switched from database A to B. B is dropped, with the watched collection and the
+    checkpoints. Back on A, mnc resumes from the old checkpoint and publishes an insert again.
     """
     earlier = replace(_GLOBS, home="office")
     steps = [earlier, Sleep(4), Write("users", 1), Sleep(4), *_STOP]
@@ -394,9 +433,11 @@ def test_duplicates_cause_a_warning_if_the_checkpoints_were_dropped_with_the_col
 
 
 def test_an_outdated_checkpoint_repeats_the_end_of_its_snapshot_with_a_warning():
-    """MONGO_URI changes during a snapshot, and changes back after the collection was dropped.
+    """`mnc` warns of duplicates if an outdated checkpoint makes it finish a snapshot twice.
 
-    The old checkpoint finishes the snapshot a second time. A sink still ends up equal to MongoDB.
+    MONGO_URI is switched to another database during the snapshot, and back after the collection was
+    dropped. The checkpoint in the first database still shows the snapshot as running, so a second
+    `snapshotEnd` is published. A sink still ends up equal to MongoDB.
     """
     earlier, later = Start(selection="globs", home="office"), Start(selection="globs")
     steps = [earlier, Sleep(4), Write("users", 1, 20), Sleep(4)]

@@ -20,7 +20,10 @@ from mnc.check.cluster import instance_finding
 def test_a_new_cluster_needs_all_instances_and_an_existing_one_a_majority(
     *, size, heard, has_group, level, said
 ):
-    """`mnc check` only warns if too few instances are running, because more may start later."""
+    """`mnc check` warns if too few mnc instances are running to form a Raft group or keep a quorum.
+
+    The finding is only a warning, because more instances may start later.
+    """
     finding = instance_finding(heard, size=size, has_group=has_group)
     assert finding.level == level
     assert said in f"{finding.found}; {finding.remedy}"

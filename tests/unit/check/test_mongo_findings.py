@@ -121,7 +121,7 @@ def _of_tokens(info, **settings):
     ],
 )
 def test_each_mongodb_finding_has_the_expected_level_and_message(finding, level, said):
-    """Every warning and problem that `mnc check` reports also has a remedy."""
+    """`mnc check` rates each fact about MongoDB, and gives a remedy for a warning or a problem."""
     assert finding.area == "MongoDB"
     assert finding.level == level
     assert said in f"{finding.found}; {finding.remedy}"

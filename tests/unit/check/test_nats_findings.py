@@ -97,7 +97,7 @@ def _payload_limits(events, payloads):
     ],
 )
 def test_each_nats_finding_has_the_expected_level_and_message(finding, level, said):
-    """Every warning and problem that `mnc check` reports also has a remedy."""
+    """`mnc check` rates each fact about NATS, and gives a remedy for a warning or a problem."""
     assert finding.area == "NATS"
     assert finding.level == level
     assert said in f"{finding.found}; {finding.remedy}"

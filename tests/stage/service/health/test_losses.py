@@ -130,7 +130,11 @@ async def test_data_loss_in_an_unwatched_collection_is_not_reported():
 async def test_changes_skipped_by_mnc_forget_are_reported_unless_a_snapshot_follows(
     snapshots, left
 ):
-    """`mnc forget` resets the position, and the resulting problem persists across restarts."""
+    """`mnc forget` discards a collection's position, which skips its unpublished changes.
+
+    mnc reports that as a problem, even after a restart, unless MONGO_SNAPSHOT makes it republish
+    the documents.
+    """
     world = World()
     async with running(world):
         pass
