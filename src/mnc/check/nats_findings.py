@@ -240,7 +240,7 @@ def limits(config: StreamConfig, *, consumers: int = 0) -> Finding:
             "the stream only stores messages that a consumer's filter includes (retention "
             "interest), so it drops dead letters unless a consumer reads them, and mnc can only "
             "detect duplicates within the duplicate window; if the checkpoint collection is moved "
-            "or lost while mnc is down, changes can be skipped without a warning",
+            "or lost, changes can be skipped without a warning",
             f"run: nats stream edit {shell_word(name)} --retention limits",
         )
     return _expiry(check, config, sizes)
