@@ -128,6 +128,9 @@ _EQUAL: Final = "UPDATE document SET is_equal = 1 WHERE key IN ({rows})"
 _ROWS_PER_STATEMENT: Final = 500
 """Rows are batched because each statement releases and reacquires the GIL."""
 
+_OPEN_RETRIES: Final = 3
+"""Until the file exists, another verification that ends can remove the empty folder."""
+
 
 class VerificationState:
     """The on-disk state of one collection's verification.
@@ -148,10 +151,7 @@ class VerificationState:
     def open(cls, path: Path, *, identity: str) -> Iterator[Self]:
         """Open or create the file. Existing state is discarded unless it has this `identity`."""
         with _as_config_error(path):
-            path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-            database = sqlite3.connect(
-                path, timeout=1, isolation_level=None, check_same_thread=False
-            )
+            database = _connect(path)
         with closing(database):
             yield cls(path, database, identity)
 
@@ -346,6 +346,19 @@ class VerificationState:
                     (self._identity, to_json(fields)),
                 )
         self.progress = progress
+
+
+def _connect(path: Path) -> sqlite3.Connection:
+    """Open the file, and create it and its folder if they are missing."""
+
+    def attempt() -> sqlite3.Connection:
+        path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        return sqlite3.connect(path, timeout=1, isolation_level=None, check_same_thread=False)
+
+    for _ in range(_OPEN_RETRIES):
+        with suppress(OSError, sqlite3.OperationalError):
+            return attempt()
+    return attempt()
 
 
 @contextmanager

@@ -3,6 +3,7 @@
 import json
 import math
 from datetime import datetime
+from pathlib import Path
 
 import pytest
 from bson import Decimal128, Int64
@@ -14,6 +15,7 @@ from mnc.encode.event import Encoder
 from mnc.encode.headers import decode_headers
 from mnc.encode.payloads import payload_writer
 from mnc.encode.subject import SubjectTemplate
+from mnc.errors import ConfigError
 from mnc.model import StreamSeq
 from mnc.verification.message_reader import GONE, MessageReader, Version
 from mnc.verification.state import Progress, VerificationState
@@ -183,6 +185,32 @@ def test_verify_matches_documents_to_messages_by_id_and_content(tmp_path):
         state.record_comparison(equal[1:], (), state.progress)
         state.suspect_unmatched()
         assert [suspect.key for suspect in state.suspects(after="", limit=10)] == equal[:1]
+
+
+@pytest.mark.parametrize("others", [1, 2])
+def test_verify_starts_while_other_runs_remove_the_shared_state_folder(
+    tmp_path, monkeypatch, others
+):
+    """Each run removes the folder at its end if it is empty, as it is while another run starts."""
+    mkdir, removals = Path.mkdir, [Path.rmdir] * others
+
+    def create_and_lose(folder, **options):
+        mkdir(folder, **options)
+        if removals:
+            removals.pop()(folder)
+
+    monkeypatch.setattr(Path, "mkdir", create_and_lose)
+    path = tmp_path / "shared" / "state.db"
+    with VerificationState.open(path, identity="test"):
+        assert path.exists()
+    assert not removals
+
+
+def test_verify_reports_a_state_file_that_cannot_be_opened(tmp_path):
+    path = tmp_path / "state.db"
+    path.symlink_to(tmp_path / "missing" / "state.db")
+    with pytest.raises(ConfigError, match="can't use"), VerificationState.open(path, identity="x"):
+        pass
 
 
 def test_verify_compares_a_document_with_its_latest_message(tmp_path):
