@@ -167,6 +167,7 @@ def test_check_warns_about_interest_retention_until_the_stream_has_limits_retent
     checked = run_check(settings, "--json")
     assert checked.level("NATS", "limits") == "warning"
     assert "drops dead letters" in checked.text("NATS", "limits")
+    assert "changes can be skipped" in checked.text("NATS", "limits")
     ask_jetstream(url, f"STREAM.UPDATE.{stream}", made["config"] | {"retention": "limits"})
     assert run_check(settings, "--json").level("NATS", "limits") == "ok"
 

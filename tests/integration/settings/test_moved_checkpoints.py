@@ -3,6 +3,7 @@
 import json
 
 from tests.support.deployment import TOKENS
+from tests.support.jetstream import ask_jetstream, change_stream, count_events, last_of_subject
 from tests.support.waiting import wait_until
 
 
@@ -56,3 +57,43 @@ def test_another_default_database_loses_nothing_if_the_glob_names_the_old_one(de
     expected = [("users", 1), (f"{shop}%2Eusers", 2), (f"{shop}%2Eorders", 3)]
     assert sorted(_events(deployment)) == sorted(expected)
     deployment.client.drop_database(crm)
+
+
+def test_returning_to_the_old_checkpoint_collection_neither_repeats_nor_skips_changes(deploy):
+    """The old checkpoints are behind the stream, because mnc has published events since it left."""
+    deployment = deploy(collections=["users"])
+    glob = f"*,!{TOKENS},!checkpoints"
+    _publish_across_restart(
+        deployment, MONGO_RESUME_TOKENS_COLLECTION="checkpoints", MONGO_WATCH_COLLECTIONS=glob
+    )
+    before = _events(deployment)
+    deployment.db.users.insert_one({"_id": 4})
+    deployment.db.orders.insert_one({"_id": 5})
+    pending = {("users", 4), ("orders", 5)}
+    deployment.start_ready(MONGO_WATCH_COLLECTIONS=glob)
+    wait_until(lambda: pending <= set(_events(deployment)), what="the changes during the return")
+    assert sorted(_events(deployment)) == sorted([*before, *pending])
+
+
+def test_moving_the_checkpoints_of_a_stream_without_markers_loses_nothing_if_writes_stop(deploy):
+    """With interest retention, the stream drops the markers, because no consumer reads them."""
+    deployment = deploy(collections=["users"])
+    url, stream = deployment.nats_url, deployment.stream
+    change_stream(url, stream, retention="interest")
+    config = {"durable_name": "app", "ack_policy": "explicit", "filter_subject": f"{stream}.>"}
+    ask_jetstream(url, f"CONSUMER.CREATE.{stream}.app", {"stream_name": stream, "config": config})
+    connector = deployment.start_ready(MONGO_WATCH_COLLECTIONS="*")
+    deployment.db.users.insert_one({"_id": 1})
+    # Only count: reading creates a consumer without a filter, for which the stream keeps markers.
+    wait_until(lambda: count_events(url, stream), what="the first event")
+    assert connector.terminate() == 0
+    assert last_of_subject(url, stream, f"{stream}_position.users") is None
+    ask_jetstream(url, f"STREAM.PURGE.{stream}")  # as if the consumer had caught up
+
+    deployment.start_ready(
+        MONGO_RESUME_TOKENS_COLLECTION="checkpoints", MONGO_WATCH_COLLECTIONS=f"*,!{TOKENS}"
+    )
+    deployment.db.users.insert_one({"_id": 2})
+    deployment.db.orders.insert_one({"_id": 3})
+    expected = {("users", 2), ("orders", 3)}
+    wait_until(lambda: expected <= set(_events(deployment)), what="the changes after the move")
