@@ -16,6 +16,7 @@ _BATCH = 50
 _TOKENS = 9
 """The reply subject with a message's metadata has nine tokens, or eleven and more."""
 _NO_RESPONDERS = "503"
+_NO_MESSAGES = "404 No Messages"
 
 
 class StoredMessage(NamedTuple):
@@ -145,6 +146,7 @@ def read_stream(url, stream, *, first_seq=1):
         assert "error" not in created, created
         pending, seq = created["num_pending"], first_seq - 1
         known_by = time.monotonic() + _READ_TIMEOUT_S
+        interrupted_at = None
         while pending:
             wanted = {"batch": min(pending, _BATCH), "no_wait": True}
             connection.publish(
@@ -158,6 +160,9 @@ def read_stream(url, stream, *, first_seq=1):
                 if is_unknown and seq >= first_seq:  # the consumer expired during a long pause
                     yield from read_stream(url, stream, first_seq=seq + 1)
                     return
+                if message.headers.get("Status") == _NO_MESSAGES and interrupted_at != seq:
+                    interrupted_at = seq
+                    break  # the server's inactivity timer also ends a request, so ask once more
                 if not message.reply:  # what was pending has been removed since
                     return
                 place = message.reply.split(".")
