@@ -13,6 +13,7 @@ from mnc.nats.read.pull import (
     MAX_WAIT_S,
     create_consumer,
     delivered_message,
+    pending_after,
     pull,
     wait_until_reachable,
 )
@@ -38,9 +39,10 @@ _INACTIVE_S: Final = 30.0
 End = Literal["full", "no more", "too large", "broken"]
 """Why a batch has ended.
 
-"too large" means that the next message exceeds the remaining `max_bytes`. After "broken", later
-messages may have been missed, so the reader has to be replaced. "no more" only describes the copy
-of the consumer's server; see `mnc.nats.read.stream_end`.
+After "full", there may be more to read. "too large" means that the next message exceeds the
+remaining `max_bytes`. After "broken", later messages may have been missed, so the reader has to be
+replaced. "no more" only describes the copy of the consumer's server; see
+`mnc.nats.read.stream_end`.
 """
 
 
@@ -60,6 +62,8 @@ class Consumer:
         self._max_messages = min(max_messages, _BATCH_MESSAGES)
         self._stored: int = created.get("num_pending", 0)
         """How many selected messages the stream had when the consumer was created."""
+        self._may_have_more = self._stored > 0
+        """Whether the server's next "no more" needs to be confirmed; see `_check_end`."""
         self._delivered = 0
         self._batch_bytes = _MIN_BATCH_BYTES
 
@@ -103,6 +107,8 @@ class Consumer:
             messages, end = await self._pull(1)
         if is_at_limit:
             self._batch_bytes = _next_batch_bytes(self._batch_bytes, trio.current_time() - began_at)
+        if end == "no more":
+            end = self._check_end(is_empty=not messages)
         # On a replica that lacks the start, nats-server 2.10 begins at the end of its own copy.
         if messages and messages[0].stream_seq < self.next_seq:
             messages = [it for it in messages if it.stream_seq >= self.next_seq]
@@ -110,12 +116,30 @@ class Consumer:
             self.next_seq = StreamSeq(messages[-1].stream_seq + 1)
         return messages, end
 
+    def _check_end(self, *, is_empty: bool) -> End:
+        """Return "no more" if that answer of the server can be trusted, or "full" to ask again.
+
+        nats-server 2.15.1 also gives that answer if the consumer's inactivity timer fires during a
+        request. So the end needs a pending count of zero, or two empty answers in a row.
+        """
+        if self._may_have_more:
+            self._may_have_more = not is_empty
+            return "full"
+        # Messages may arrive before the next request. If that one waits, the timer doesn't end it
+        # before its first message.
+        self._may_have_more = not self._waits
+        return "no more"
+
     async def _pull(self, batch: int, **bounds: int) -> tuple[list[StreamMessage], End]:
         """Request messages and return them. Waits only for the first one."""
         request: dict[str, object] = {"batch": batch, **bounds, "no_wait": True}
         if self._waits:
             request["expires"] = int(MAX_WAIT_S * _NS)
-        return self._parse(await pull(self._api.session, self._api.stream, self._name, request))
+        answers = await pull(self._api.session, self._api.stream, self._name, request)
+        messages, end = self._parse(answers)
+        if messages:
+            self._may_have_more = pending_after(answers[len(messages) - 1]) > 0
+        return messages, end
 
     def _parse(self, answers: Sequence[Msg]) -> tuple[list[StreamMessage], End]:
         """Return the messages in the answers to a request, and count them as delivered."""
