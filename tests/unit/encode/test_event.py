@@ -3,6 +3,7 @@
 import hashlib
 import json
 import math
+import sys
 from datetime import UTC, datetime
 from typing import get_args
 
@@ -177,7 +178,7 @@ def scoped_code(levels):
         change_event(_id={"_data": DATA, "_typeBits": "@"}),
         change_event(documentKey=None),
         change_event(wallTime=None, clusterTime=None),
-        change_event() | {"fullDocument": {"secret": scoped_code(300)}},
+        change_event() | {"fullDocument": {"secret": scoped_code(sys.getrecursionlimit())}},
         change_event() | {"fullDocument": {"secret": 1j}},
         change_event() | {"fullDocument": {"secret": "\ud800"}},
         change_event() | {"documentKey": {"_id": "secret\ud800"}},
