@@ -128,7 +128,7 @@ def retry(
             remedy="`mnc dead-letters` lists the dead letters",
         )
     if not wanted:
-        tell("there are no dead letters")
+        _tell_none_found(collection)
     watched(settings, sorted({it.collection for it in wanted if not it.problem}))
     run = partial(
         retry_all, connect=connect, take_snapshots=partial(_take_snapshots, settings), tell=tell
@@ -163,7 +163,13 @@ async def _list(
                 else:
                     print_row(_cells(message, read, home))
     if not count:
-        tell("there are no dead letters")
+        _tell_none_found(collection)
+
+
+def _tell_none_found(collection: str | None) -> None:
+    tell("there are no dead letters")
+    if collection is not None and (reason := why_not_in_stream(collection)):
+        tell(reason)
 
 
 async def _discard(

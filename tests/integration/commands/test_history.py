@@ -117,7 +117,7 @@ def test_a_dead_letter_is_retried_in_its_original_database_after_the_default_has
         deployment.client[crm].users.insert_one({"_id": 1})
     connector = deployment.start_ready(NATS_OVERSIZE="objectstore")
     done = deployment.run("dead-letters", "retry", "--all", "--collection", "users")
-    assert (done.stdout, done.stderr) == ("", "mnc: there are no dead letters\n")
+    assert (done.stdout, done.stderr.splitlines()[0]) == ("", "mnc: there are no dead letters")
     done = deployment.run("verify", f"{shop}.users", "--state-dir", str(tmp_path / "verify"))
     assert "its last change is the dead letter" in done.stdout
     done = deployment.run("dead-letters", "retry", "--all")

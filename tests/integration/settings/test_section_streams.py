@@ -111,6 +111,20 @@ def test_dead_letters_are_retried_in_a_sections_stream_with_its_own_retention(
     assert "audit_deadletter.users" not in subjects
 
 
+def test_dead_letters_explains_why_a_collection_has_none_in_the_default_stream(split):
+    """Without the reason, a misspelled name or the wrong stream would look like an all-clear."""
+    split.deployment.start_ready()
+    for command in (["dead-letters"], ["dead-letters", "retry", "--all"]):
+        elsewhere, misspelled, healthy = (
+            split.deployment.run(*command, "--collection", name)
+            for name in ("pay_in", "usres", "users")
+        )
+        assert f"set NATS_STREAM_NAME={split.stream}" in elsewhere.stderr
+        assert "did you mean 'users'?" in misspelled.stderr
+        assert healthy.stderr == "mnc: there are no dead letters\n"
+        assert {(it.returncode, it.stdout) for it in (elsewhere, misspelled, healthy)} == {(0, "")}
+
+
 def test_tail_names_the_stream_of_a_collection_that_a_section_publishes_elsewhere(split):
     """If a collection has its own stream, `mnc tail` suggests setting NATS_STREAM_NAME to it.
 
