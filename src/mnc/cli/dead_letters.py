@@ -11,10 +11,10 @@ import click
 import trio
 
 from mnc.cli.command_settings import (
+    GLOB_REMEDY,
     command_settings,
     nats_settings,
     stream_settings,
-    watched,
     why_not_in_stream,
 )
 from mnc.cli.console import EscapingConsole, text_table
@@ -23,12 +23,13 @@ from mnc.cli.options import collection_option, timeout_option
 from mnc.cli.output import print_json, print_line, print_row, tell
 from mnc.cli.requests import Request, carry_out
 from mnc.config import Settings
+from mnc.config.selection import is_glob
 from mnc.dead_letters.discard import discard_letters
 from mnc.dead_letters.letter import id_of, shown_key
 from mnc.dead_letters.retry import QUERY_CHARS, Retried, find_letters, retry_all
 from mnc.dead_letters.search import batches, history_of, own_letters
 from mnc.encode.dead_letter import ERROR_HEADER
-from mnc.errors import NatsRefusedError
+from mnc.errors import ConfigError, NatsRefusedError
 from mnc.json_text import to_json
 from mnc.model import Namespace
 from mnc.nats.connection.stream_api import StreamMessage
@@ -92,7 +93,7 @@ def discard(
     else:
         print_line(text)
     if not removed and collection is not None:
-        tell(why_not_in_stream(collection) or f"there are no dead letters of {collection}")
+        tell(_why_none_found(collection) or f"there are no dead letters of {collection}")
 
 
 @dead_letters.command()
@@ -129,7 +130,8 @@ def retry(
         )
     if not wanted:
         _tell_none_found(collection)
-    watched(settings, sorted({it.collection for it in wanted if not it.problem}))
+    for name in sorted({it.collection for it in wanted if not it.problem}):
+        _require_watched(settings, name)
     run = partial(
         retry_all, connect=connect, take_snapshots=partial(_take_snapshots, settings), tell=tell
     )
@@ -168,8 +170,26 @@ async def _list(
 
 def _tell_none_found(collection: str | None) -> None:
     tell("there are no dead letters")
-    if collection is not None and (reason := why_not_in_stream(collection)):
+    if collection is not None and (reason := _why_none_found(collection)):
         tell(reason)
+
+
+def _why_none_found(collection: str) -> str:
+    """Return a remark if `--collection` is probably a mistake, or an empty string."""
+    if is_glob(collection):
+        return f"{collection!r} wasn't read as a glob; {GLOB_REMEDY}"
+    return why_not_in_stream(collection)
+
+
+def _require_watched(settings: Settings, collection: str) -> None:
+    """Raise ConfigError if no connector would republish this collection's documents."""
+    if not settings.selections.wants(settings.namespace_of(collection)):
+        raise ConfigError(
+            "MONGO_WATCH_COLLECTIONS",
+            f"{collection!r} is not a watched collection",
+            remedy="watch it again, retry the others with --collection, or run "
+            f"`mnc dead-letters discard --all --collection {shell_word(collection)}`",
+        )
 
 
 async def _discard(

@@ -98,6 +98,18 @@ def _listed(deployment, *options):
     return [(it["collection"], it["id"]) for it in map(json.loads, lines)]
 
 
+def test_retry_names_the_way_past_dead_letters_of_a_collection_that_is_no_longer_watched(deploy):
+    deployment = deploy(collections=["users"], make_stream=False, NATS_OVERSIZE="deadletter")
+    _dead_letter(deployment, deployment.database, 1)
+    deployment.settings["MONGO_WATCH_COLLECTIONS"] = "movies"
+    refused = deployment.run("dead-letters", "retry", "--all")
+    assert refused.returncode == 2
+    remedy = "dead-letters discard --all --collection users"
+    assert f"`mnc {remedy}`" in refused.stderr
+    assert deployment.run(*remedy.split()).stdout == "removed 1 dead letter\n"
+    assert deployment.run("dead-letters", "retry", "--all").returncode == 0
+
+
 @pytest.mark.parametrize("is_key_reused", [False, True])
 def test_a_dead_letter_is_retried_in_its_original_database_after_the_default_has_changed(
     deploy, tmp_path, is_key_reused

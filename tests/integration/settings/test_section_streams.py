@@ -125,6 +125,12 @@ def test_dead_letters_explains_why_a_collection_has_none_in_the_default_stream(s
         assert {(it.returncode, it.stdout) for it in (elsewhere, misspelled, healthy)} == {(0, "")}
 
 
+def test_dead_letters_says_that_it_takes_no_glob_even_if_the_glob_is_watched(split):
+    for subcommand in ([], ["retry", "--all"], ["discard", "--all"]):
+        done = split.deployment.run("dead-letters", *subcommand, "--collection", "pay_*")
+        assert "this command takes collection names" in done.stderr
+
+
 def test_tail_names_the_stream_of_a_collection_that_a_section_publishes_elsewhere(split):
     """If a collection has its own stream, `mnc tail` suggests setting NATS_STREAM_NAME to it.
 
