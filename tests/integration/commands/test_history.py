@@ -98,7 +98,7 @@ def _listed(deployment, *options):
     return [(it["collection"], it["id"]) for it in map(json.loads, lines)]
 
 
-def test_retry_names_the_way_past_dead_letters_of_a_collection_that_is_no_longer_watched(deploy):
+def test_retry_suggests_discarding_the_dead_letters_of_an_unwatched_collection(deploy):
     deployment = deploy(collections=["users"], make_stream=False, NATS_OVERSIZE="deadletter")
     _dead_letter(deployment, deployment.database, 1)
     deployment.settings["MONGO_WATCH_COLLECTIONS"] = "movies"
@@ -108,6 +108,24 @@ def test_retry_names_the_way_past_dead_letters_of_a_collection_that_is_no_longer
     assert f"`mnc {remedy}`" in refused.stderr
     assert deployment.run(*remedy.split()).stdout == "removed 1 dead letter\n"
     assert deployment.run("dead-letters", "retry", "--all").returncode == 0
+
+
+def test_a_refused_retry_works_for_another_collection_or_once_all_are_watched_again(deploy):
+    deployment = deploy(collections=["users"], make_stream=False, NATS_OVERSIZE="deadletter")
+    shop, crm = deployment.database, f"{deployment.database}_crm"
+    _dead_letter(deployment, shop, 1)
+    _make_default(deployment, shop, f"{crm}.users")
+    _dead_letter(deployment, crm, 2)
+    retry = ("dead-letters", "retry", "--all")
+    connector = deployment.start_ready(NATS_OVERSIZE="objectstore")
+    assert "watch it again, retry the others with --collection" in deployment.run(*retry).stderr
+    done = deployment.run(*retry, "--collection", f"{crm}.users")
+    assert done.stdout == f"{crm}.users: published again\n"
+    assert connector.terminate() == 0
+    _make_default(deployment, shop, "users", f"{crm}.users")
+    deployment.start_ready(NATS_OVERSIZE="objectstore")
+    assert deployment.run(*retry).stdout == "users: published again\n"
+    assert _listed(deployment) == []
 
 
 @pytest.mark.parametrize("is_key_reused", [False, True])
@@ -129,7 +147,10 @@ def test_a_dead_letter_is_retried_in_its_original_database_after_the_default_has
         deployment.client[crm].users.insert_one({"_id": 1})
     connector = deployment.start_ready(NATS_OVERSIZE="objectstore")
     done = deployment.run("dead-letters", "retry", "--all", "--collection", "users")
-    assert (done.stdout, done.stderr.splitlines()[0]) == ("", "mnc: there are no dead letters")
+    expected = "mnc: there are no dead letters\n"
+    if not is_key_reused:
+        expected += "mnc: MONGO_WATCH_COLLECTIONS: 'users' is not a watched collection\n"
+    assert (done.stdout, done.stderr) == ("", expected)
     done = deployment.run("verify", f"{shop}.users", "--state-dir", str(tmp_path / "verify"))
     assert "its last change is the dead letter" in done.stdout
     done = deployment.run("dead-letters", "retry", "--all")
