@@ -1,3 +1,3 @@
 """mnc: change data capture from MongoDB to NATS JetStream."""
 
-__version__ = "0.2.0"
+__version__ = "0.3.0"

@@ -23,7 +23,7 @@ import tomllib
 from pathlib import Path
 
 from tests.support.consumers import CLIENT_VERSION
-from tests.support.released import LAST_RELEASE
+from tests.support.released import LAST_RELEASE, VERSION_0_1
 
 from mnc import __version__
 
@@ -38,7 +38,16 @@ The last three are where a24e598 had its generators.
 _TEST_FOLDERS = "tests/integration tests/faults tests/deploy tests/unit/cli"
 """The tests in the other folders call modules directly, or check the source code."""
 
+_SITE_TESTS = "tests/deploy/test_site.py"
+"""These tests would build the release's own manual, which lacks the targets of newer links."""
+
 _ADAPTATIONS = (
+    # The READMEs show newer programs than the release's manual, whose programs must still run.
+    ("tests/integration/clients/test_workers.py", r' +assert .*source in .*"README.md".*\n', ""),
+)
+"""Substitutions in a release's files, where an expected failure would hide other breaks."""
+
+_ADAPTATIONS_UP_TO_0_1 = (
     # Private names have moved. Test files that import them would not even be collected.
     (
         "generate/audit_model.py",
@@ -53,8 +62,6 @@ _ADAPTATIONS = (
             r"from mnc_client.decoding import to_change as _to_change\n\1"
         ),
     ),
-    # The READMEs show newer programs than the release's manual, whose programs must still run.
-    ("tests/integration/clients/test_workers.py", r' +assert .*source in .*"README.md".*\n', ""),
     # A test waits for a cleanup of 20 markers, which now begins at a budget for the whole stream.
     (
         "tests/support/timers.py",
@@ -77,7 +84,7 @@ _ADAPTATIONS = (
         r'\g<0> and "ADVISORY.CONSUMER.CREATED" not in line',
     ),
 )
-"""Substitutions in a release's files, where an expected failure would hide other breaks."""
+"""Further substitutions for 0.1.0 and earlier commits. They would weaken later releases' tests."""
 
 _IMPORT_GUARD = """
 if "tests.compatibility.plugin" not in __import__("sys").modules:
@@ -102,7 +109,7 @@ def main():
         command = [
             *(sys.executable, "-m", "pytest", "-p", "tests.compatibility.plugin"),
             *("-c", release / "pyproject.toml", "--rootdir", checkout, "--confcutdir", checkout),
-            *("-o", f"testpaths={_TEST_FOLDERS}"),
+            *("-o", f"testpaths={_TEST_FOLDERS}", f"--ignore={_SITE_TESTS}"),
             *("-o", f"pythonpath={checkout} {checkout / 'clients' / 'python'}"),
             *("-o", f"cache_dir={_ROOT / '.pytest_cache' / commit}"),  # for --last-failed
             *("--basetemp", folder / "pytest", "-n", "4", "--dist", "worksteal"),
@@ -142,7 +149,9 @@ def _add_release(commit, checkout, release):
     with (release / "src" / "mnc" / "__init__.py").open("a") as package:
         package.write(_IMPORT_GUARD)
     _use_current_versions(checkout, release)
-    for name, pattern, replacement in _ADAPTATIONS:
+    is_after_0_1 = bool(_git("rev-list", "--max-count=1", f"{VERSION_0_1}..{commit}"))
+    adaptations = _ADAPTATIONS if is_after_0_1 else _ADAPTATIONS + _ADAPTATIONS_UP_TO_0_1
+    for name, pattern, replacement in adaptations:
         if (path := checkout / name).exists():
             path.write_text(re.sub(pattern, replacement, path.read_text()))
     _use_current_wording(commit, checkout)
@@ -166,7 +175,7 @@ def _use_current_versions(checkout, release):
     """Make the release's tests expect the current versions, and its manual install them."""
     with (release / "src" / "mnc" / "__init__.py").open("a") as package:
         package.write(f"__version__ = {__version__!r}\n")
-    client = re.compile(r"(mnc[-_]client-(?:go-)?|mnc@v)\d+\.\d+\.\d+")
+    client = re.compile(r"(mnc[-_]client-(?:go-)?|mnc(?:bson)?@v)\d+\.\d+\.\d+")
     for page in (checkout / "docs").glob("*.md"):
         page.write_text(client.sub(rf"\g<1>{CLIENT_VERSION}", page.read_text()))
 

@@ -32,6 +32,8 @@ _INSIDE_NAME = re.compile(
 )
 _STARTS_MNC = {"mnc.cli.run", "tests.forked.ForkedProcess", "tests.support.forked.ForkedProcess"}
 _IMPORT_IN_SCRIPT = re.compile(r"\bfrom mnc\.[\w.]+ import |\bimport mnc\.")
+_IMPORT_IN_HELPER = re.compile(r"\nfrom mnc\.(?!embedded\.servers )")
+"""Helpers import `mnc.embedded.servers` to supervise a process, not to reach into a connector."""
 
 
 def depends_on_internals(root, functions):
@@ -91,7 +93,7 @@ def _used_by(node, module, definitions):
 
 def _is_script_on_mnc(root, module):
     source = _source(root, module)
-    return '\nif __name__ == "__main__"' in source and "\nfrom mnc." in source
+    return '\nif __name__ == "__main__"' in source and bool(_IMPORT_IN_HELPER.search(source))
 
 
 def _source(root, module):

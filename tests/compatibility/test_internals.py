@@ -34,10 +34,23 @@ if __name__ == "__main__":
     Storage()
 """
 
+_CONSUMER = """
+import sys
+from mnc.embedded.servers import ServerProcess
+from mnc_client import work
+
+def start_consumer():
+    ServerProcess([sys.executable, __file__])
+
+if __name__ == "__main__":
+    work()
+"""
+
 _IMPORTS = """
 import sys
 import helpers
 import mnc_client
+from consumer import start_consumer
 from generate.helm_chart import files
 from helpers import VALUES, Connector
 from mnc.cli import run
@@ -57,6 +70,7 @@ from script import FOLDER, start_module, start_script, start_server
         ("run(['status'])", False),
         ("follow()", False),
         ("assert VALUES", False),
+        ("start_consumer()", False),
         ("start_server(FOLDER)", False),
         ("follow(monkeypatch.setattr('mnc_client.QUIET_S', 1))", False),
         ("run(monkeypatch.setattr(helpers, 'VALUES', ''))", False),
@@ -82,6 +96,7 @@ def test_a_test_counts_as_internal_by_what_it_and_its_helpers_use(body, is_inter
     break them.
     """
     (tmp_path / "helpers.py").write_text(_HELPERS)
+    (tmp_path / "consumer.py").write_text(_CONSUMER)
     (tmp_path / "script.py").write_text(_SCRIPT)
     (tmp_path / "example.py").write_text(f"{_IMPORTS}\ndef test(): {body}")
     assert depends_on_internals(tmp_path, ["example.test"]) is is_internal

@@ -26,15 +26,15 @@ _BROKEN_FILES = {
     ".k8s/base/kustomization.yaml": f"resources: [{_SABOTAGE}]",
 }
 
-_WRONG_USAGE = "tests/unit/cli/test_entry_point.py::test_wrong_usage_is_2[args0]"
+_WRONG_USAGE = "tests/unit/cli/test_entry_point.py::test_a_usage_error_exits_with_code_2[args0]"
 _ONE_TEST_OF_EACH = (
     _WRONG_USAGE,  # calls the command line in the test's process; the next one forks
-    "tests/integration/settings/test_bad_input.py::test_wrong_settings_are_told_all_at_once",
-    "tests/integration/clients/test_clients.py::test_ids_in_python[ann]",
-    "tests/integration/sink/test_sink.py::test_mistakes_are_explained",
+    "tests/integration/settings/test_bad_input.py::test_all_invalid_settings_are_reported_at_once",
+    "tests/integration/clients/test_clients.py::test_the_python_client_converts_ids_to_subject_tokens_and_keys_and_back[ann]",
+    "tests/integration/sink/test_sink.py::test_configuration_mistakes_make_the_sink_exit_with_an_explanation",
     "tests/integration/clients/test_examples.py::test_an_example_starts_from_a_checkout[copy_users.py]",
-    "tests/deploy/test_chart.py::test_settings_reach_the_instances_as_they_are_written",
-    "tests/deploy/test_manifests.py::test_production_spreads_over_nodes",
+    "tests/deploy/test_chart.py::test_setting_values_reach_the_config_map_unchanged",
+    "tests/deploy/test_manifests.py::test_the_production_overlay_spreads_instances_across_nodes",
 )
 
 
@@ -125,7 +125,7 @@ def test_an_expected_failure_that_matches_no_test_fails_the_run(checkout):
     lists the tests that a deliberate change breaks.
     """
     _expect_failure(checkout, "tests/gone.py::test_gone")
-    done = _run(checkout, "-n1", "-k", "test_wrong_usage_is_2 and args0")
+    done = _run(checkout, "-n1", "-k", "test_a_usage_error_exits_with_code_2 and args0")
     assert done.returncode == 1, done.stdout
     assert "ERROR tests/gone.py::test_gone" in done.stdout
     assert " 1 passed" in done.stdout

@@ -5,7 +5,7 @@ import random
 
 import pytest
 from tests.faults.test_kv_bucket import read_bucket
-from tests.support.released import LAST_RELEASE, released_version
+from tests.support.released import VERSION_0_1, released_version
 from tests.support.sinks import TIMEOUT_S, wait_until_equal
 from tests.support.waiting import wait_until
 
@@ -135,7 +135,7 @@ def test_postgres_tables_and_kv_buckets_are_updated_when_the_query_changes(make_
 
 
 def test_an_upgrade_removes_rows_that_an_older_version_published_despite_the_query(make_world):
-    """MONGO_QUERY selects the documents to publish, but an older mnc version ignores the setting.
+    """MONGO_QUERY selects the documents to publish, but mnc 0.1.0 ignores the setting.
 
     After a rollback to that version, unwanted documents reach the Postgres sink's table. Upgrading
     again must remove them.
@@ -143,7 +143,7 @@ def test_an_upgrade_removes_rows_that_an_older_version_published_despite_the_que
     world = make_world(collections=["users"], MONGO_QUERY='{"n": 1}')
     connector = world.deployment.start_ready()
     world.sink("users")
-    for version, query in ((released_version(LAST_RELEASE), {}), ({}, {"n": 1})):
+    for version, query in ((released_version(VERSION_0_1), {}), ({}, {"n": 1})):
         assert connector.terminate() == 0
         connector = world.deployment.start_ready(**version)
         world.users.insert_many([{"n": 0}, {"n": 1}])

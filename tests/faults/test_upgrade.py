@@ -11,6 +11,7 @@ from tests.support.jetstream import ask_jetstream, count_events, read_messages
 from tests.support.released import (
     LAST_RELEASE,
     RELEASES,
+    VERSION_0_1,
     WITHOUT_EXTENSIONS,
     WITHOUT_SUPERSEDED_MARKERS,
     released_version,
@@ -54,10 +55,12 @@ mongo_snapshot = "initial"
     ("commit", "seed", "rounds"),
     [
         (LAST_RELEASE, 1, 1),
+        (VERSION_0_1, 10, 1),
         (WITHOUT_SUPERSEDED_MARKERS, 8, 1),
         (WITHOUT_EXTENSIONS, 6, 1),
         (_OLDEST_ROLLING, 3, 1),
         pytest.param(LAST_RELEASE, 2, 10, marks=SOAK),
+        pytest.param(VERSION_0_1, 11, 10, marks=SOAK),
         pytest.param(WITHOUT_SUPERSEDED_MARKERS, 9, 10, marks=SOAK),
         pytest.param(WITHOUT_EXTENSIONS, 7, 10, marks=SOAK),
         pytest.param(_OLDEST_ROLLING, 5, 10, marks=SOAK),
@@ -320,7 +323,8 @@ def test_pending_snapshots_rewinds_and_pauses_survive_an_upgrade(deploy, tmp_pat
 
 
 @pytest.mark.parametrize(
-    ("commit", "keeps_them"), [(LAST_RELEASE, True), (WITHOUT_SUPERSEDED_MARKERS, False)]
+    ("commit", "keeps_them"),
+    [(LAST_RELEASE, True), (VERSION_0_1, True), (WITHOUT_SUPERSEDED_MARKERS, False)],
 )
 def test_an_older_mnc_version_resumes_from_a_stream_with_outdated_position_markers(
     deploy, commit, keeps_them
@@ -345,14 +349,14 @@ def test_an_older_mnc_version_resumes_from_a_stream_with_outdated_position_marke
 
 
 @pytest.mark.short_timers("rollups")
-def test_an_upgrade_removes_outdated_position_markers_left_by_the_previous_version(deploy):
-    """The previous mnc version lets markers accumulate up to a limit for each collection.
+def test_an_upgrade_removes_outdated_position_markers_left_by_an_older_version(deploy):
+    """Version 0.1.0 lets markers accumulate up to a limit for each collection.
 
     After the upgrade, only the newest marker of each collection remains in the stream.
     """
     deployment = deploy(collections=["users", "movies"])
     url, stream = deployment.nats_url, deployment.stream
-    connector = deployment.start_ready(**released_version(LAST_RELEASE))
+    connector = deployment.start_ready(**released_version(VERSION_0_1))
     for count, name in enumerate(["users", "movies"] * 12, 1):
         deployment.db[name].insert_one({})
         wait_until(lambda count=count: count_events(url, stream) == count, what="the event")

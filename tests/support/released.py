@@ -9,8 +9,12 @@ from pathlib import Path
 
 from tests.support.missing import require_program, skip_or_fail
 
-LAST_RELEASE = "1aaff7ff"
+LAST_RELEASE = "1610cbd5"
 """The commit that runs beside this one, and to which users can roll back."""
+
+VERSION_0_1 = "1aaff7ff"
+"""The release 0.1.0. It ignores MONGO_QUERY, keeps superseded markers even in a stream without
+consumers, and its Postgres sink has no staging tables."""
 
 WITHOUT_SUPERSEDED_MARKERS = "5e662fa2"
 """A release that removes a collection's previous markers with each batch."""
@@ -18,8 +22,8 @@ WITHOUT_SUPERSEDED_MARKERS = "5e662fa2"
 WITHOUT_EXTENSIONS = "5fb6efc2"
 """A release that reads neither extensions nor Raft snapshots in chunks."""
 
-RELEASES = (LAST_RELEASE, WITHOUT_SUPERSEDED_MARKERS, WITHOUT_EXTENSIONS)
-"""The releases to and from which tests pass unfinished work."""
+RELEASES = (LAST_RELEASE, VERSION_0_1, WITHOUT_SUPERSEDED_MARKERS, WITHOUT_EXTENSIONS)
+"""The releases to and from which tests pass unfinished work, newest first."""
 
 
 def released_version(commit):

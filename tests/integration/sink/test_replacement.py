@@ -4,7 +4,7 @@ from contextlib import contextmanager
 from uuid import uuid4
 
 import pytest
-from tests.support.released import RELEASES, released_version
+from tests.support.released import LAST_RELEASE, RELEASES, VERSION_0_1, released_version
 
 _EDITIONS = "select document ->> 'edition', count(*) from users group by 1"
 _COUNT = 300
@@ -94,7 +94,8 @@ def test_older_sink_releases_finish_loading_a_replaced_collection_after_a_downgr
     the load without that table, and the next upgrade discards the leftover documents.
     """
     world, sink = _start(make_world)
-    for edition, commit in enumerate(RELEASES, 1):
+    without_staging = RELEASES[RELEASES.index(VERSION_0_1) :]
+    for edition, commit in enumerate(without_staging, 1):
         with _serving(world, **_SLOWLY):
             _replace(world, edition)
             changed = "from mnc_staged_users where position('changed' in document) > 0"
@@ -110,3 +111,21 @@ def test_older_sink_releases_finish_loading_a_replaced_collection_after_a_downgr
         sink = world.sink("users")
         sink.wait_for("from after message")
         assert world.query("table mnc_staged_users") == []
+
+
+def test_the_last_sink_release_and_the_current_version_finish_each_others_staging_tables(
+    make_world,
+):
+    """Readers keep seeing the old rows if the sink is downgraded or upgraded during a reload."""
+    world, sink = _start(make_world)
+    for edition, version in enumerate([released_version(LAST_RELEASE), {}], 1):
+        with _serving(world, **_SLOWLY):
+            _replace(world, edition)
+            world.wait_for_rows("select exists (table mnc_staged_users)", [(True,)])
+        sink.kill()
+        sink = world.sink("users", **version)
+        sink.wait_for("from after message")
+        assert world.query(_EDITIONS) == [(str(edition - 1), _COUNT)]
+        with _serving(world):
+            world.wait_until_complete(True)
+            world.wait_until_equal()
