@@ -11,7 +11,7 @@ from uuid import UUID
 from bson import Binary, Int64, ObjectId
 from bson.binary import UUID_SUBTYPE
 
-from generate import change_vectors
+from generate import change_vectors, layout_vectors
 from generate.audit_scenarios import records
 from mnc.encode.bson_json import to_extended_json
 from mnc.encode.document_id import encode_document_id, to_key
@@ -81,6 +81,7 @@ def files() -> Mapping[Path, str]:
     ]
     vectors = {"ids": [*_ids()], "payloads": payloads, "errors": errors, "audits": [*records()]}
     vectors["changes"] = [*change_vectors.records()]
+    vectors["layouts"] = [*layout_vectors.records()]
     return {FILE: _to_text(vectors) + "\n"}
 
 

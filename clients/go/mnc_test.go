@@ -65,6 +65,44 @@ func TestDecoding(t *testing.T) {
 	}
 }
 
+func TestLayouts(t *testing.T) {
+	type vector struct {
+		Name, Stream, Subject, Data, Filter, Pattern string
+		Count                                        int
+		Consumers                                    []struct {
+			Number  int
+			Filters []string
+		}
+		Events []struct {
+			Subject string
+			Headers map[string]string
+			Fits    bool
+		}
+	}
+	for _, it := range readVectors[vector](t, "layouts") {
+		found := publicationIn(&message{reply: &nats.Msg{Subject: it.Subject, Data: []byte(it.Data)}}, it.Stream)
+		p := found.partitions
+		if found.subject != it.Filter || p.pattern != it.Pattern || p.count != it.Count {
+			t.Errorf("%s has the filter %s and the partitions %+v", it.Name, found.subject, p)
+			continue
+		}
+		for _, consumer := range it.Consumers {
+			if filters := []string{p.filter(consumer.Number), p.drops()}; !slices.Equal(filters, consumer.Filters) {
+				t.Errorf("%s has the filters %v instead of %v", it.Name, filters, consumer.Filters)
+			}
+		}
+		for _, event := range it.Events {
+			reply := &nats.Msg{Subject: event.Subject, Header: nats.Header{}}
+			for name, value := range event.Headers {
+				reply.Header.Set(name, value)
+			}
+			if fits := p.fit(&message{reply: reply}); fits != event.Fits {
+				t.Errorf("%s: fit returns %t for %s", it.Name, fits, event.Subject)
+			}
+		}
+	}
+}
+
 // The connection only keeps its last error, so concurrent reads have to recognize each other's denial.
 func TestDenialOfAConcurrentRead(t *testing.T) {
 	subject := func(unique string) string {

@@ -7,6 +7,7 @@ import { toChange } from "./src/decoding.mjs";
 import { StreamState } from "./src/delivery.mjs";
 import { classify } from "./src/outage.mjs";
 import { formatPosition, parsePosition } from "./src/position.mjs";
+import { publicationIn } from "./src/publication.mjs";
 
 const vectors = JSON.parse(readFileSync(new URL("../vectors.json", import.meta.url)));
 const types = {
@@ -47,6 +48,19 @@ for (const it of vectors.changes) {
   const message = toMessage({ ...it, stored_s: 0 });
   const { operation, action, key = "", document = null } = toChange(message, message.data);
   assert.deepEqual({ ...it, operation, action, key, document }, it);
+}
+
+for (const { name, stream, filter, pattern, count, consumers, events, ...it } of vectors.layouts) {
+  const { subject, partitions } = publicationIn(toMessage({ ...it, stored_s: 0 }), stream);
+  const found = [name, subject, partitions?.pattern ?? "", partitions?.count ?? 0];
+  assert.deepEqual(found, [name, filter, pattern, count]);
+  for (const { number, filters } of consumers) {
+    assert.deepEqual([name, partitions.filter(number), partitions.drops], [name, ...filters]);
+  }
+  for (const event of events) {
+    const fits = partitions.fit(toMessage({ ...event, stored_s: 0 }));
+    assert.equal(fits, event.fits, `${name}: ${event.subject}`);
+  }
 }
 
 const toFact = {
