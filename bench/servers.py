@@ -154,7 +154,7 @@ class ReplicatedServers(Servers):
     ) -> None:
         """`ports` are the delayed ports of the mongod and of the first NATS server."""
         super().__init__(mongod, cluster.server(NODES[0]), folder=folder)
-        self._cluster = cluster
+        self.cluster = cluster
         mongo_port, nats_port = ports
         self.distant_uri = f"mongodb://127.0.0.1:{mongo_port}/{_DATABASE}?directConnection=true"
         self._distant_nats_url = f"nats://127.0.0.1:{nats_port}"
@@ -172,7 +172,7 @@ class ReplicatedServers(Servers):
             {
                 "connector": [connector.pid],
                 "mongod": [self.mongod.pid],
-                "nats-server": [self._cluster.server(name).pid for name in NODES],
+                "nats-server": [self.cluster.server(name).pid for name in NODES],
             }
         )
 
@@ -184,8 +184,8 @@ class ReplicatedServers(Servers):
             duplicate_window_s=_DUPLICATE_WINDOW_S,
             replicas=len(NODES),
         )
-        self._cluster.wait_replicated(stream)
-        self._cluster.lead(stream, NODES[0])
+        self.cluster.wait_replicated(stream)
+        self.cluster.lead(stream, NODES[0])
 
     def delete_stream(self, stream: str) -> None:
         """Delete a stream, so that the next run doesn't pay for its memory."""
@@ -202,9 +202,13 @@ def replicated_servers(
         mongod = start_mongod(folder / "mongod", oplog_size_mb=_OPLOG_MB)
         cleanup.callback(mongod.kill)
 
-        def start_node(*, extra_config: str, **_: object) -> NatsServerProcess:
-            data_dir = Path(tempfile.mkdtemp(prefix="nats-", dir=folder))
-            node = start_nats_server(data_dir, extra_config=extra_config, program=nats_program)
+        def start_node(
+            data_dir: Path | None = None, *, port: int = 0, extra_config: str, **_: object
+        ) -> NatsServerProcess:
+            data_dir = data_dir or Path(tempfile.mkdtemp(prefix="nats-", dir=folder))
+            node = start_nats_server(
+                data_dir, port=port, extra_config=extra_config, program=nats_program
+            )
             cleanup.callback(node.kill)
             return node
 

@@ -1,6 +1,9 @@
 """Measure how fast one replica of a Python worker drains a backlog, and what that costs.
 
-python -m bench.workers [--seconds 5]
+    python -m bench.workers [--seconds 5] [--client COMMIT] [--only throughput|defaults|bad-day]
+
+`throughput` measures concurrency, batches and partitions. `defaults` compares a worker without
+options with the client of 0.1.0, and `bad-day` runs `bench.bad_day`.
 """
 
 from __future__ import annotations
@@ -13,8 +16,8 @@ import tracemalloc
 from collections.abc import Iterator
 from contextlib import aclosing, contextmanager
 from functools import partial
-from pathlib import Path
 from statistics import median
+from types import ModuleType
 from typing import Any, NamedTuple
 
 import click
@@ -22,11 +25,10 @@ import nats
 from tests.support.waiting import wait_until
 
 from bench.backlog import insert
-from bench.figures import print_table
+from bench.bad_day import run_bad_day
+from bench.figures import print_medians, print_table
+from bench.python_client import client_option, find_client, import_client
 from bench.servers import fresh_servers
-
-sys.path.append(str(Path(__file__).parents[1] / "clients" / "python"))
-from mnc_client import Change, changes, work
 
 _COLLECTION = "orders"
 _DOCUMENTS = 50_000
@@ -34,6 +36,11 @@ _HANDLER_S, _CONCURRENCY, _BATCH = 0.05, 64, 500
 _MIN_SHARE_OF_IDEAL = 0.8
 _MAX_CPU_RATIO = 3
 _ROUNDS = 3
+_PARTS = ("throughput", "defaults", "bad-day")
+_SERIAL_RELEASE, _SERIAL_COMMIT = "0.1.0", "1aaff7ff"
+"""The last release without concurrency and batches, which must not slow down other workers."""
+_COMPARISON_ROUNDS, _COMPARISON_S = 20, 0.5
+"""Many short rounds, so that other load on the machine affects both clients alike."""
 
 
 class _Result(NamedTuple):
@@ -62,17 +69,33 @@ class _Meter:
 
 @click.command()
 @click.option("--seconds", default=5.0, show_default=True, help="The longest time for each figure.")
-def main(*, seconds: float) -> None:
-    """Print the throughput, the CPU and the memory, and exit with 1 if a target is missed."""
+@client_option
+@click.option(
+    "--only", type=click.Choice(_PARTS), multiple=True, help="Run only this part. Can be repeated."
+)
+def main(*, seconds: float, commit: str | None, only: tuple[str, ...]) -> None:
+    """Print a worker's speed and costs, also on a bad day; exit with 1 if a target is missed."""
+    path, parts, meets_targets = find_client(commit), only or _PARTS, True
+    if "throughput" in parts:
+        meets_targets &= _measure_throughput(import_client(path), seconds)
+    if "defaults" in parts:
+        _compare_defaults(import_client(path), commit or "working tree", seconds)
+    if "bad-day" in parts:
+        meets_targets &= run_bad_day(path)
+    sys.exit(not meets_targets)
+
+
+def _measure_throughput(client: ModuleType, seconds: float) -> bool:
+    """Print the throughput, the CPU and the memory, and return whether the targets are met."""
     with _backlog("{id}") as source:
 
         def run(handler_s: float, **options: int) -> _Result:
-            return asyncio.run(_work(*source, seconds, handler_s, **options))
+            return asyncio.run(_work(client, *source, seconds, handler_s, **options))
 
         parallel = run(_HANDLER_S, concurrency=_CONCURRENCY)
         waiting = {"defaults": run(_HANDLER_S), f"concurrency {_CONCURRENCY}": parallel}
         pairs = [
-            (asyncio.run(_follow(*source, seconds)), run(0, batch_size=_BATCH))
+            (asyncio.run(_follow(client, *source, seconds)), run(0, batch_size=_BATCH))
             for _ in range(_ROUNDS)
         ]
         empty = {"follower": pairs[-1][0], f"batches of {_BATCH}": pairs[-1][1], "defaults": run(0)}
@@ -83,7 +106,7 @@ def main(*, seconds: float) -> None:
             peaks.append((f"{window:,}", f"{tracemalloc.get_traced_memory()[1] / 10**6:.1f}"))
             tracemalloc.stop()
     with _backlog("{partition:16}") as source:
-        waiting["16 partitions"] = asyncio.run(_work(*source, seconds, _HANDLER_S))
+        waiting["16 partitions"] = asyncio.run(_work(client, *source, seconds, _HANDLER_S))
     for title, results in ((f"handler of {_HANDLER_S * 1000:g} ms", waiting), ("no work", empty)):
         rows = [(name, *(f"{it:,.0f}" for it in result)) for name, result in results.items()]
         print_table(title, ("options", "changes a second", "µs of CPU each"), rows)
@@ -91,8 +114,30 @@ def main(*, seconds: float) -> None:
     share = parallel.per_second * _HANDLER_S / _CONCURRENCY
     ratio = median(batches.cpu_us / follower.cpu_us for follower, batches in pairs)
     print(f"concurrency: {share:.0%} of the ideal (target: {_MIN_SHARE_OF_IDEAL:.0%})")
-    print(f"batches: {ratio:.1f} times a follower's CPU (target: {_MAX_CPU_RATIO})")
-    sys.exit(share < _MIN_SHARE_OF_IDEAL or ratio > _MAX_CPU_RATIO)
+    print(f"batches: {ratio:.1f} times a follower's CPU (target: {_MAX_CPU_RATIO})\n", flush=True)
+    return share >= _MIN_SHARE_OF_IDEAL and ratio <= _MAX_CPU_RATIO
+
+
+def _compare_defaults(client: ModuleType, name: str, seconds: float) -> None:
+    """Print the speed of a worker without options, relative to the serial release."""
+    ours: list[_Result] = []
+    theirs: list[_Result] = []
+    turns = [(client, ours), (import_client(find_client(_SERIAL_COMMIT)), theirs)]
+    with _backlog("{id}") as source:
+        for _ in range(_COMPARISON_ROUNDS):
+            for each, results in turns:
+                results.append(asyncio.run(_work(each, *source, min(seconds, _COMPARISON_S), None)))
+            turns.reverse()
+    formats = {"changes a second": "{:,.0f}", "µs of CPU each": "{:,.0f}"}
+    print_medians("no options and an empty handler", formats, {_SERIAL_RELEASE: theirs, name: ours})
+    pairs = list(zip(ours, theirs, strict=True))
+    speeds = [new.per_second / old.per_second for new, old in pairs]
+    cpu = median(new.cpu_us / old.cpu_us for new, old in pairs)
+    print(
+        f"defaults: {median(speeds):.2f} times the throughput of {_SERIAL_RELEASE} "
+        f"(rounds: {min(speeds):.2f} to {max(speeds):.2f}), and {cpu:.2f} times its CPU\n",
+        flush=True,
+    )
 
 
 @contextmanager
@@ -106,24 +151,35 @@ def _backlog(last_token: str) -> Iterator[tuple[str, str]]:
         yield servers.nats_server.url, servers.settings([_COLLECTION])["NATS_STREAM_NAME"]
 
 
-async def _work(url: str, stream: str, seconds: float, handler_s: float, **options: Any) -> _Result:
+async def _work(
+    client: ModuleType,
+    url: str,
+    stream: str,
+    seconds: float,
+    handler_s: float | None,
+    **options: Any,
+) -> _Result:
+    """Run a new worker. If `handler_s` is None, the handler never yields to the event loop."""
     stop, meter, name = asyncio.Event(), _Meter(seconds), secrets.token_hex(4)
 
-    async def handle(argument: Change | list[Change]) -> None:
-        await asyncio.sleep(handler_s)
+    async def handle(argument: object) -> None:
+        if handler_s is not None:
+            await asyncio.sleep(handler_s)
         if not stop.is_set() and meter.add(len(argument) if isinstance(argument, list) else 1):
             stop.set()
 
-    async with await nats.connect(url) as client:
-        await work(client.jetstream(), stream, _COLLECTION, name, handle, stop=stop, **options)
+    async with await nats.connect(url) as connection:
+        await client.work(
+            connection.jetstream(), stream, _COLLECTION, name, handle, stop=stop, **options
+        )
     return meter.result()
 
 
-async def _follow(url: str, stream: str, seconds: float) -> _Result:
+async def _follow(client: ModuleType, url: str, stream: str, seconds: float) -> _Result:
     meter = _Meter(seconds)
     async with (
-        await nats.connect(url) as client,
-        aclosing(changes(client.jetstream(), stream, _COLLECTION)) as batches,
+        await nats.connect(url) as connection,
+        aclosing(client.changes(connection.jetstream(), stream, _COLLECTION)) as batches,
     ):
         async for batch, _ in batches:
             if meter.add(len(batch)):

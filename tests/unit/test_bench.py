@@ -10,6 +10,7 @@ from bench.aged import ratio
 from bench.figures import percentile
 from bench.open_loop import THREADS, Load
 from bench.placement import speed_up
+from bench.worker_history import Call, History, Write
 from bench.workload import Workload
 from click.testing import CliRunner
 
@@ -101,3 +102,39 @@ def test_every_update_and_delete_of_the_realistic_workload_targets_an_existing_d
             assert threads[write.document] == index % THREADS
             if write.operation == "delete":
                 del threads[write.document]
+
+
+def _call(ended_at, versions, outcome="handled"):
+    """Return a call of half a second with these versions of document 7."""
+    return Call(outcome, ended_at - 0.5, ended_at, [Write(7, it) for it in versions])
+
+
+@pytest.mark.parametrize(
+    ("calls", "violation"),
+    [
+        ([_call(2, [3]), _call(1, [1, 2])], None),
+        ([_call(1, [1, 2, 3]), _call(2, [2, 3, 4])], None),
+        ([_call(1, [1]), _call(2, [2], "given up"), _call(3, [3])], None),
+        ([_call(1, [1]), _call(2, [2], "failed"), _call(3, [3])], "version 3 follows 1"),
+        ([_call(1, [1, 3, 2, 3])], "version 3 follows 1"),
+        ([_call(1, [1, 2, 3]), _call(2, [2, 4])], "version 4 follows 2"),
+        ([_call(1, [1]), _call(1.2, [2])], "version 2 overlaps 1"),
+        ([_call(1, [1, 2]), _call(2, [1])], "ends with version 1 instead of 2"),
+    ],
+)
+def test_the_bad_day_tells_redelivery_from_a_broken_order(calls, violation):
+    expected = [f"document 7: {violation}"] if violation else []
+    assert History(calls).order_violations() == expected
+
+
+def test_failures_and_duplicates_do_not_end_a_pause_of_the_bad_day():
+    history = History([_call(1, [1]), _call(3, [1]), _call(5, [2], "failed"), _call(8, [2])])
+    assert history.longest_pause_s(0, 10) == 7
+    assert history.longest_pause_s(0, 20) == 12
+    assert history.per_second(0, 10) == 0.2
+
+
+def test_a_short_burst_is_not_a_return_to_full_speed():
+    history = History(_call(second, [second]) for second in (1, 2, 3, *range(30, 40)))
+    assert history.time_to_reach_s(0.8, for_s=5, start=0, end=40) == 30
+    assert history.time_to_reach_s(0.8, for_s=5, start=0, end=34) is None
