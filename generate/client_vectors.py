@@ -13,6 +13,7 @@ from bson.binary import UUID_SUBTYPE
 
 from generate import change_vectors, layout_vectors
 from generate.audit_scenarios import records
+from generate.worker_model import scenarios as worker_scenarios
 from mnc.encode.bson_json import to_extended_json
 from mnc.encode.document_id import encode_document_id, to_key
 
@@ -82,15 +83,16 @@ def files() -> Mapping[Path, str]:
     vectors = {"ids": [*_ids()], "payloads": payloads, "errors": errors, "audits": [*records()]}
     vectors["changes"] = [*change_vectors.records()]
     vectors["layouts"] = [*layout_vectors.records()]
+    vectors["workers"] = [*worker_scenarios.records()]
     return {FILE: _to_text(vectors) + "\n"}
 
 
 def _to_text(value: object, indent: str = "") -> str:
-    """Write JSON with a line for each vector, and for each round of an audit."""
+    """Write JSON with a line for each vector, each round of an audit and each worker's step."""
     inner = f"\n{indent} "
     if isinstance(value, list):
         return f"[{','.join(inner + _to_text(it, indent + ' ') for it in value)}\n{indent}]"
-    if isinstance(value, dict) and value.keys() & {"audits", "rounds"}:
+    if isinstance(value, dict) and value.keys() & {"audits", "rounds", "steps"}:
         fields = (f'{inner}"{name}": {_to_text(it, indent + " ")}' for name, it in value.items())
         return f"{{{','.join(fields)}\n{indent}}}"
     return json.dumps(value, separators=(",", ":"))

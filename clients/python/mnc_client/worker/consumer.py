@@ -19,10 +19,12 @@ _NOTHING_TO_UPDATE: Final = 10149
 _WINDOW_TOO_LARGE: Final = 10121
 
 PRIORITY_GROUP: Final = "mnc"
+PIN_S: Final = 3
+"""A replica loses its pin after this time without a pull."""
 PINNING: Final[Mapping[str, object]] = {
     "priority_policy": "pinned_client",
     "priority_groups": [PRIORITY_GROUP],
-    "priority_timeout": 3 * NS,
+    "priority_timeout": PIN_S * NS,
 }
 
 Config = dict[str, Any]
@@ -39,6 +41,8 @@ class ConsumerState(NamedTuple):
     unacknowledged: int
     undelivered: int
     waiting_pulls: int
+    pin: str
+    """The id of the pinned replica's pulls; empty if no replica is pinned."""
 
     @classmethod
     def of(cls, info: Mapping[str, Any]) -> ConsumerState:
@@ -50,6 +54,7 @@ class ConsumerState(NamedTuple):
             info["num_ack_pending"],
             info["num_pending"],
             info["num_waiting"],
+            (info.get("priority_groups") or [{}])[0].get("pinned_client_id", ""),
         )
 
     @property
@@ -93,12 +98,12 @@ class Consumer:
             await self._write(session, config, "update")
             return True
 
-    async def note(self, session: Session, name: str, text: str) -> bool:
+    async def note(self, session: Session, name: str, text: Callable[[ConsumerState], str]) -> bool:
         """Leave a note for later replicas in the metadata. Returns False without the permission."""
         try:
             if self._takes_notes:
                 await self.update(
-                    session, lambda it: it.config | {"metadata": {**it.metadata, name: text}}
+                    session, lambda it: it.config | {"metadata": {**it.metadata, name: text(it)}}
                 )
         except PermissionDeniedError:  # with partitions, users may revoke it after the first start
             self._takes_notes = False

@@ -1,0 +1,61 @@
+"""A message in a replica's window, and what has been tried with it."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Literal
+
+from ..change import Change
+from ..delivery import Delivery
+
+
+@dataclass(slots=True, eq=False)
+class Entry:
+    """An unacknowledged message that this replica holds."""
+
+    delivery: Delivery
+    """The latest delivery of the message to this replica."""
+    change: Change
+    collection: str
+    key: str
+    """Changes with the same key stay in order. A *barrier*, such as a drop, has none."""
+    received_at_s: float
+    earlier_deliveries: int
+    """How often the message had been delivered when it entered the window."""
+    max_batch: int
+    """The worker's batch size, or 1 for a change that always comes alone."""
+    is_shared: bool = False
+    """Whether every partition receives the message."""
+    state: Literal["waiting", "running", "failed", "done"] = "waiting"
+    """A change is `failed` until the replica has decided what follows."""
+    was_started: bool = False
+    retry_at_s: float = 0
+    split_size: int = 0
+    """The size to which failures have cut the change's batch; 0 if they haven't."""
+    batch_retries: int = 0
+    """How often the change's batch has failed without being split."""
+    failures: int = 0
+    """How often the change has failed alone, on any replica."""
+    crashes: int = 0
+    """How many replicas have received the change, and neither answered nor handed it over."""
+    suspicion: Literal["", "suspect", "culprit"] = ""
+    """Whether the change may have killed a replica, or has done so while it ran alone."""
+
+    @property
+    def attempts(self) -> int:
+        """How many of `max_attempts` are used."""
+        return self.failures + self.crashes
+
+    @property
+    def has_failed(self) -> bool:
+        """Whether the change has failed, alone or in a batch that was split."""
+        return bool(self.failures or self.split_size)
+
+    @property
+    def batch_limit(self) -> int:
+        """The largest batch that may contain the change."""
+        return 1 if self.suspicion else self.split_size or self.max_batch
+
+    def describe(self) -> str:
+        document = f", document {self.change.key}" if self.change.key else ""
+        return f"{self.change.operation or 'change'} in {self.collection}{document}"

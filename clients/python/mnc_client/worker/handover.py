@@ -1,0 +1,88 @@
+"""Carry each change's attempts from one replica to the next, in the consumer's metadata. Pure.
+
+JetStream only counts deliveries, which a deploy raises just as a crash does. So a replica that
+returns messages leaves a note, such as `7-950:2 12=3`: two deliveries of the messages 7 to 950 have
+ended in a handover, and message 12 has failed three times. Both numbers only grow, so the highest
+applies. A delivery that the note doesn't explain has ended in a crash.
+
+A change that kills the process shares its crashes with the whole window. So a *suspect* runs alone,
+while a second note names it. A replica that finds that note knows the *culprit*.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Mapping
+from itertools import groupby, islice
+from typing import Final
+
+from .entry import Entry
+from .progress import NOTE as PROGRESS_NOTE
+from .window import Window
+
+NOTE: Final = "mnc.handover"
+SUSPECT_NOTE: Final = "mnc.suspect"
+_MAX_RANGES, _MAX_FAILURES = 50, 1000
+
+
+def _parse(metadata: Mapping[str, str]) -> tuple[list[tuple[int, int, int]], dict[int, int]]:
+    text = metadata.get(NOTE, "")
+    ranges = re.findall("([0-9]+)-([0-9]+):([0-9]+)", text)
+    failures = {int(seq): int(count) for seq, count in re.findall("([0-9]+)=([0-9]+)", text)}
+    return [(int(first), int(last), int(count)) for first, last, count in ranges], failures
+
+
+def inherit(window: Window, metadata: Mapping[str, str]) -> None:
+    """Give the entries of a window that is being collected their earlier attempts."""
+    ranges, failures = _parse(metadata)
+    for seq, entry in window.entries.items():
+        if entry.earlier_deliveries:
+            handovers = max((it for first, last, it in ranges if first <= seq <= last), default=0)
+            unexplained = max(entry.earlier_deliveries - handovers, 0)
+            # Without a window, each failure is a redelivery, and leaves no note.
+            entry.crashes = unexplained if window.is_pinned else 0
+            entry.failures = failures.get(seq, 0) + unexplained - entry.crashes
+            entry.split_size = 1 if entry.failures else 0
+
+
+def to_note(entries: Iterable[Entry], metadata: Mapping[str, str], acknowledged_seq: int) -> str:
+    """Return the note for returning these entries, with what still applies of the previous one."""
+    earlier, failures = _parse(metadata)
+    entries, ranges = sorted(entries, key=lambda it: it.delivery.seq), []
+    for handovers, group in groupby(entries, lambda it: max(it.delivery.attempt - it.crashes, 0)):
+        seqs = [it.delivery.seq for it in group]
+        ranges.append((seqs[0], seqs[-1], handovers))
+    for entry in entries:
+        failures[entry.delivery.seq] = max(entry.failures, failures.get(entry.delivery.seq, 0))
+    spans = [f"{a}-{b}:{count}" for a, b, count in ranges + earlier if b > acknowledged_seq]
+    counts = [f"{seq}={n}" for seq, n in sorted(failures.items()) if n and seq > acknowledged_seq]
+    return " ".join(spans[:_MAX_RANGES] + counts[:_MAX_FAILURES])
+
+
+def to_suspect_note(entry: Entry) -> str:
+    return f"{entry.delivery.seq} {entry.delivery.stored_ns}"
+
+
+def mark_suspects(
+    window: Window, metadata: Mapping[str, str], max_attempts: int, changes_at_once: int
+) -> int:
+    """Examine a window that has just become complete, and return the number of suspects."""
+    waiting = [it for it in window.entries.values() if it.state == "waiting"]
+    if not (max_attempts and waiting):
+        return 0
+    for entry in waiting:
+        if to_suspect_note(entry) == metadata.get(SUSPECT_NOTE):
+            entry.suspicion = "culprit"
+            return 0
+    # Clients before 1.3 leave no handover note, but they too note their progress at a shutdown.
+    stopped_at = re.match("[0-9]+", metadata.get(PROGRESS_NOTE, ""))
+    if stopped_at and int(stopped_at[0]) + 1 >= min(it.delivery.consumer_seq for it in waiting):
+        return 0
+    # One crash is usually no change's fault. Without a window, a crash looks like a failure.
+    repeated = (it for it in waiting if (it.crashes > 1 if window.is_pinned else it.failures))
+    suspects = [
+        *islice((it for it in repeated if it.attempts + 1 >= max_attempts), changes_at_once)
+    ]
+    for entry in suspects:
+        entry.suspicion = "suspect"
+    return len(suspects)

@@ -1,0 +1,58 @@
+"""Find out whether another replica is waiting for a partition, and leave the partition to it."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+from typing import Final
+
+from .consumer import Consumer, ConsumerState
+from .group import Group
+from .policy import MIN_REST_S
+
+_SECOND_LOOK_S: Final = 0.1
+"""Time for another replica that is between two pulls."""
+_VALID_S: Final = 1
+
+
+class Standbys:
+    """The other replicas of one consumer, which show only as its waiting pulls."""
+
+    def __init__(self, group: Group, consumer: Consumer) -> None:
+        self._group, self._consumer = group, consumer
+        self.own_pulls = 0
+        self._looking = asyncio.Lock()
+        self._are_waiting = False
+        self._looked_at_s = self._active_at_s = self._rests_until_s = -math.inf
+        self._consumer_seq = 0
+
+    async def are_waiting(self) -> bool:
+        """Ask the consumer, at most once a second. Waits while NATS is unavailable."""
+        async with self._looking:
+            if time.monotonic() >= self._looked_at_s + _VALID_S:
+                self._are_waiting = await self._look(0) or await self._look(_SECOND_LOOK_S)
+                self._looked_at_s = time.monotonic()
+            return self._are_waiting
+
+    async def _look(self, delay_s: float) -> bool:
+        await asyncio.sleep(delay_s)
+        own_pulls = self.own_pulls
+        state = await self._group.retry(self._consumer.read)
+        return state.waiting_pulls > max(own_pulls, self.own_pulls)
+
+    @property
+    def have_turn(self) -> bool:
+        """Whether this replica *rests*: it doesn't pull, so that the others get the changes."""
+        return time.monotonic() < self._rests_until_s
+
+    def give_turn(self, rest_s: float) -> None:
+        self._active_at_s = time.monotonic()
+        self._rests_until_s = self._active_at_s + rest_s
+
+    def observe(self, state: ConsumerState) -> None:
+        """End the rest if the others have gone."""
+        if state.waiting_pulls or state.consumer_seq != self._consumer_seq:
+            self._active_at_s, self._consumer_seq = time.monotonic(), state.consumer_seq
+        elif time.monotonic() >= self._active_at_s + MIN_REST_S:
+            self._rests_until_s = -math.inf

@@ -1,0 +1,126 @@
+"""Short runs of the model that together need every rule, recorded for the other clients."""
+
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, Final
+
+from generate.worker_model.core import Core, Json, Settings
+from generate.worker_model.replica import Attempt
+from generate.worker_model.scripts import SCRIPTS, ScriptedReplica
+from generate.worker_model.world import World
+
+_CONCURRENT: Final = Settings(window=8, concurrency=4)
+_BATCHES: Final = Settings(window=12, concurrency=2, batch_size=4)
+
+
+def records() -> Iterator[Json]:
+    """Play all scenarios, and yield the steps of each replica that has received a message."""
+    for name, cores, settings in _runs():
+        for number, core in enumerate(cores):
+            if any(it[1] == "receive" for it in core.steps):
+                steps = [*_without_repeats(core.steps)]
+                yield {"name": f"{name}, replica {number}", **settings._asdict(), "steps": steps}
+
+
+def _runs() -> Iterator[tuple[str, Sequence[Core], Settings]]:
+    for scenario, settings, replicas in _SCENARIOS:
+        scenario(world := World(settings, replicas))
+        world.finish()
+        name = scenario.__name__.strip("_").replace("_", " ")
+        yield name, [it.core for it in world.replicas], settings
+    for script in SCRIPTS:
+        script(replica := ScriptedReplica())
+        yield script.__name__.strip("_").replace("_", " "), [replica.core], replica.settings
+
+
+def _without_repeats(steps: Sequence[tuple[Any, ...]]) -> Iterator[tuple[Any, ...]]:
+    """Keep a question only if it gets a new answer, because the model asks at each tick."""
+    latest: dict[str, object] = {}
+    for step in steps:
+        _, name, _, answer, after = step
+        is_question = name in {"acknowledge", "reclaim"} or (name == "start" and not answer[0])
+        if not is_question or latest.get(name) != (answer, after):
+            yield step
+        latest[name] = answer, after
+
+
+def _outage(world: World) -> None:
+    world.publish("a")
+    world.finish()
+    world.publish("abcdefghijaa")
+    world.fail_if(lambda it: it.began_at_s < 7)
+
+
+def _bad_changes_before_a_good_one(world: World) -> None:
+    def handler(attempt: Attempt) -> None:
+        if attempt.seqs[0] <= 5 and attempt.number <= 6:
+            attempt.takes_s, attempt.outcome = 0.25, "failed"
+
+    world.handler = handler
+    world.publish("abcde")
+    world.run(3)
+    world.publish(["f", "a", "", "g"])
+
+
+def _failure_and_then_a_bad_change(world: World) -> None:
+    world.publish("abcdefgh")
+    world.fail_if(lambda it: it.began_at_s < 1 or 7 in it.seqs)
+
+
+def _broken_replica(world: World) -> None:
+    world.run(0.5)
+    world.publish("abc")
+    world.fail_if(lambda it: it.replica is world.attempts[0].replica)
+
+
+def _replica_that_breaks(world: World) -> None:
+    world.publish("a")
+    world.finish()
+    _broken_replica(world)
+
+
+def _rolling_deploy(world: World) -> None:
+    world.publish("aaba")
+    world.fail_if(lambda it: 1 in it.seqs)
+    for _ in range(2):
+        world.run(4)
+        world.owner.is_stopping = True
+
+
+def _change_that_kills(world: World) -> None:
+    def handler(attempt: Attempt) -> None:
+        attempt.outcome = "kills" if 2 in attempt.seqs else "handled"
+
+    world.handler = handler
+    world.publish("abcd")
+
+
+def _slow_call_at_a_leader_change(world: World) -> None:
+    def handler(attempt: Attempt) -> None:
+        attempt.takes_s = 14 if attempt.seqs == [1] else 0.0625
+
+    world.handler = handler
+    world.publish("aa")
+    world.run(7.5)
+    world.consumer.change_leader()
+    world.owner.disconnect(0.5)
+    world.publish("bcb")
+
+
+def _random_faults(world: World) -> None:
+    world.run_with_faults(25)
+
+
+_SCENARIOS: Final[Sequence[tuple[Callable[[World], None], Settings, int]]] = (
+    (_outage, _CONCURRENT._replace(max_attempts=3), 1),
+    (_outage, _BATCHES, 2),
+    (_bad_changes_before_a_good_one, _CONCURRENT._replace(retry_delay_s=0.125), 1),
+    (_failure_and_then_a_bad_change, _BATCHES._replace(concurrency=1, max_attempts=2), 1),
+    (_broken_replica, Settings(max_attempts=1), 2),
+    (_broken_replica, _CONCURRENT._replace(max_attempts=1), 2),
+    (_replica_that_breaks, _BATCHES._replace(concurrency=1, retry_delay_s=0.25), 2),
+    (_rolling_deploy, _CONCURRENT._replace(max_attempts=5), 1),
+    (_change_that_kills, Settings(max_attempts=2, ack_wait_s=5), 1),
+    (_change_that_kills, _BATCHES._replace(max_attempts=3, ack_wait_s=5), 1),
+    (_slow_call_at_a_leader_change, _CONCURRENT, 2),
+    (_random_faults, _BATCHES._replace(ack_wait_s=10), 2),
+)

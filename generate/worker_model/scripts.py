@@ -1,0 +1,181 @@
+"""Interleavings that are too rare for a short random run. Each name is a claim."""
+
+from collections.abc import Callable, Mapping
+from typing import Any, Final
+
+from generate.programs import GeneratorError
+from generate.worker_model.core import Core, Settings
+
+
+class ScriptedReplica:
+    """One replica, for which a script plays the consumer. The lease lasts 15 seconds."""
+
+    settings = Settings(window=12, concurrency=2, batch_size=3, max_attempts=3, batch_wait_s=0)
+
+    def __init__(self) -> None:
+        self.core, self.now_s = Core(self.settings), 0.0
+        self.metadata: Mapping[str, str] = {}
+        self.confirm(0, 0)
+
+    def step(self, name: str, argument: object = None) -> Any:
+        """Take a step of `Core` now."""
+        return self.core.step(self.now_s, name, argument)
+
+    def receive(self, keys: str, first: int = 1, *, after: int = 0, count: int = 1) -> None:
+        """Deliver messages from `first` on, `after` so many additional deliveries."""
+        for seq, key in enumerate(keys, first):
+            self.step("receive", [seq, seq + after, count, key, "own"])
+
+    def confirm(
+        self, last: int, pending: int, *, after: int = 0, floor: int = 0, pin: str = "own"
+    ) -> Any:
+        """Report that the consumer has delivered all messages up to `last`."""
+        reading = {
+            "state": [last + after, last, floor, pending, pin],
+            "metadata": self.metadata,
+            "missing": pending - len(self.core.window.entries),
+            "asked": self.now_s,
+            "reported": self.now_s,
+        }
+        return self.step("confirm", reading)
+
+    def hold(self, keys: str) -> None:
+        """Get a complete window."""
+        self.receive(keys)
+        self.confirm(len(keys), len(keys))
+
+    def keep_pulling(self, seconds: int) -> None:
+        """Let time pass without a progress report."""
+        for _ in range(seconds // 2):
+            self.now_s += 2
+            self.step("pull")
+
+    def start(self) -> list[list[int]]:
+        """Return the changes of each new call."""
+        return [it[0] for it in self.step("start")[0]]
+
+
+SCRIPTS: Final[list[Callable[[ScriptedReplica], None]]] = []
+
+
+def _expect(found: object, expected: object) -> None:
+    if found != expected:
+        raise GeneratorError(f"found {found}, but expected {expected}")
+
+
+@SCRIPTS.append
+def _nothing_is_started_or_acknowledged_after_the_lease(it: ScriptedReplica) -> None:
+    it.hold("a")
+    _expect(it.start(), [[1]])
+    it.receive("b", 2)
+    it.keep_pulling(16)
+    it.step("succeed", 0)
+    _expect((it.start(), it.step("acknowledge")), ([], []))
+    it.confirm(2, 2)
+    _expect((it.start(), it.step("acknowledge")), ([[2]], [1]))
+
+
+@SCRIPTS.append
+def _a_late_delivery_gets_no_lease_from_a_newer_pull(it: ScriptedReplica) -> None:
+    it.hold("a")
+    it.step("remove", [1])
+    it.keep_pulling(16)
+    it.receive("a", 2)
+    _expect(it.start(), [])
+
+
+@SCRIPTS.append
+def _a_late_delivery_gets_no_lease_from_a_newer_state(it: ScriptedReplica) -> None:
+    it.now_s = 30
+    it.confirm(1, 1)
+    it.hold("a")
+    _expect(it.start(), [])
+
+
+@SCRIPTS.append
+def _a_replica_that_has_stalled_for_longer_than_the_pin_asks_first(it: ScriptedReplica) -> None:
+    it.hold("a")
+    it.now_s = 4
+    it.step("pull")
+    _expect(it.start(), [])
+    it.confirm(1, 1)
+    _expect(it.start(), [[1]])
+
+
+@SCRIPTS.append
+def _a_thawed_replica_disowns_what_another_has_taken_over(it: ScriptedReplica) -> None:
+    it.hold("ab")
+    it.now_s = 40
+    _expect(it.confirm(2, 2, after=2, pin="other")["disowned"], [1, 2])
+
+
+@SCRIPTS.append
+def _a_delivery_that_was_lost_in_transit_is_recalled_once(it: ScriptedReplica) -> None:
+    it.hold("a")
+    it.receive("b", 3)
+    _expect(it.start(), [])
+    _expect([it.confirm(4, 4, pin="")["recalled"] for _ in range(2)], [[2, 4], []])
+
+
+@SCRIPTS.append
+def _the_pin_proves_the_claim_of_an_empty_window(it: ScriptedReplica) -> None:
+    it.hold("a")
+    it.step("remove", [1])
+    _expect(it.confirm(3, 2, floor=1)["recalled"], [2, 3])
+
+
+@SCRIPTS.append
+def _nothing_is_taken_from_a_replica_that_may_be_working(it: ScriptedReplica) -> None:
+    it.hold("a")
+    it.start()
+    _expect(it.confirm(3, 3, after=1, pin="other")["recalled"], [])
+    _expect(it.step("reclaim"), expected=False)
+
+
+@SCRIPTS.append
+def _a_reported_call_proves_the_claim_until_it_is_skipped(it: ScriptedReplica) -> None:
+    it.hold("a")
+    it.start()
+    it.now_s = 6
+    it.confirm(1, 1)
+    it.receive("a", 2)
+    it.confirm(2, 2, after=2, pin="other")
+    it.step("reclaim")
+    _expect(it.confirm(2, 2, after=2, pin="other")["recalled"], [2])
+    _expect(it.core.window.pin, "other")
+    it.confirm(3, 2, after=2, floor=1, pin="other")
+    _expect(it.core.window.mode, "draining")
+
+
+@SCRIPTS.append
+def _an_acknowledgement_by_the_former_owner_hides_no_missing_message(it: ScriptedReplica) -> None:
+    it.receive("ab", 2, after=2, count=2)
+    it.confirm(3, 3, after=2)
+    it.confirm(3, 2, after=2)
+    _expect(it.start(), [])
+
+
+@SCRIPTS.append
+def _a_message_below_the_ack_floor_hides_no_missing_message(it: ScriptedReplica) -> None:
+    it.receive("a", after=2, count=2)
+    it.confirm(2, 1, after=1, floor=1)
+    _expect(it.start(), [])
+
+
+@SCRIPTS.append
+def _a_busy_document_is_acknowledged_in_two_round_trips(it: ScriptedReplica) -> None:
+    it.hold("aaaa")
+    _expect(it.start(), [[1, 2, 3]])
+    it.step("succeed", 0)
+    for seqs in ([1, 2], [3]):
+        _expect((it.start(), it.step("acknowledge")), ([], seqs))
+        it.step("remove", seqs)
+    _expect(it.start(), [[4]])
+
+
+@SCRIPTS.append
+def _the_shutdown_of_an_older_client_makes_no_suspects(it: ScriptedReplica) -> None:
+    it.metadata = {"mnc.progress": "4 0 0 2 0"}
+    it.receive("ab", after=4, count=3)
+    it.confirm(2, 2, after=4)
+    _expect(it.start(), [[1, 2]])

@@ -1,0 +1,123 @@
+"""Run replicas beside a consumer, inject faults, and check the order of every call."""
+
+from collections.abc import Callable, Iterable
+from itertools import pairwise
+from random import Random
+from typing import Final
+
+from generate.programs import GeneratorError
+from generate.worker_model.consumer import Consumer
+from generate.worker_model.core import Settings
+from generate.worker_model.replica import Attempt, Replica
+
+_TICK_S: Final = 1 / 32
+"""Exact in binary, in milliseconds and in nanoseconds, so that no client rounds differently."""
+
+
+class World:
+    """A replica that ends is replaced. Raises GeneratorError if a call breaks the order."""
+
+    def __init__(self, settings: Settings, replicas: int = 1, seed: int = 0) -> None:
+        self.settings, self.consumer = settings, Consumer(settings)
+        self.random = Random(seed)  # noqa: S311 - a simulation
+        self.handler: Callable[[Attempt], None] = lambda _: None
+        self.attempts: list[Attempt] = []
+        self.replicas: list[Replica] = []
+        """Including those that have ended."""
+        self.size = replicas
+
+    @property
+    def now_s(self) -> float:
+        """The virtual time."""
+        return self.consumer.now_s
+
+    @property
+    def owner(self) -> Replica:
+        """The replica that has made the latest call."""
+        return self.attempts[-1].replica
+
+    def publish(self, keys: Iterable[object]) -> None:
+        """Add a change for each key. An empty key is a barrier."""
+        self.consumer.keys += map(str, keys)
+
+    def fail_if(self, condition: Callable[[Attempt], bool]) -> None:
+        """Let these calls fail from now on, and all others succeed."""
+
+        def handler(attempt: Attempt) -> None:
+            attempt.outcome = "failed" if condition(attempt) else "handled"
+
+        self.handler = handler
+
+    def run(self, seconds: float) -> None:
+        """Advance the clock."""
+        for _ in range(round(seconds / _TICK_S)):
+            alive = [it for it in self.replicas if it.is_alive]
+            if sum(not it.is_stopping for it in alive) < self.size:
+                self.replicas.append(Replica(self.settings, self.consumer, self.random, self._call))
+            for replica in alive:
+                replica.tick()
+            self.consumer.advance(self.now_s + _TICK_S)
+
+    def finish(self, within_s: float = 300) -> float:
+        """Return how long it takes until all changes are acknowledged."""
+        began_at_s = self.now_s
+        while self.consumer.floor_seq < len(self.consumer.keys):
+            if self.now_s > began_at_s + within_s:
+                raise GeneratorError(f"message {self.consumer.floor_seq + 1} is still waiting")
+            self.run(_TICK_S)
+        return self.now_s - began_at_s
+
+    def run_with_faults(self, seconds: int) -> None:
+        """Publish to a few documents, while handlers fail or hang and the replicas suffer."""
+        random = self.random
+
+        def handler(attempt: Attempt) -> None:
+            attempt.takes_s = random.choices([0.0625, 0.5, 12], [50, 10, 1])[0]
+            attempt.outcome = "failed" if random.random() < 0.15 else "handled"
+
+        self.handler = handler
+        for _ in range(4 * seconds):
+            self.publish(random.choices(["", *"abcdef" * 12], k=random.choice([0, 0, 0, 1, 2])))
+            self.run(0.25)
+            if random.random() < 0.08:
+                self._inject(random.choice([it for it in self.replicas if it.is_alive]))
+        self.fail_if(lambda _: False)
+
+    def _inject(self, replica: Replica) -> None:
+        long_s = self.random.uniform(0, 2 * self.settings.ack_wait_s)
+        match self.random.choice(["kill", "stop", "freeze", "late", "disconnect", "leader"]):
+            case "kill":
+                replica.is_alive = False
+            case "stop":
+                replica.is_stopping = True
+            case "freeze":
+                replica.frozen_until_s = self.now_s + long_s
+            case "late":
+                replica.late_until_s = self.now_s + long_s
+            case "disconnect":
+                replica.disconnect(self.random.uniform(1, 4))
+            case "leader":
+                self.consumer.change_leader()
+
+    def seqs(self, outcome: str) -> list[int]:
+        """Return the changes of all calls with this outcome, in the order of their starts."""
+        return [seq for it in self.attempts if it.outcome == outcome for seq in it.seqs]
+
+    def longest_pause_s(self, since_s: float) -> float:
+        """Return the longest time without the start of a successful call."""
+        times = [it.began_at_s for it in self.attempts if it.outcome == "handled"]
+        times = [since_s, *(it for it in times if it > since_s), self.now_s]
+        return max(later - earlier for earlier, later in pairwise(times))
+
+    def _call(self, attempt: Attempt) -> None:
+        keys, pending, seqs = self.consumer.keys, self.consumer.pending, {*attempt.seqs}
+        passed: set[str] = set()
+        for seq in sorted({*pending, *seqs}):
+            key = keys[seq - 1] if self.settings.concurrency > 1 else ""
+            if seq not in seqs:
+                passed.add(key)
+            elif seq not in pending or passed & {key, ""} or (passed and not key):
+                raise GeneratorError(f"message {seq} is out of order at {self.now_s} s")
+        self.attempts.append(attempt)
+        if attempt.outcome != "given up":
+            self.handler(attempt)
