@@ -9,7 +9,8 @@
  * @property {string} operation MongoDB's name, or `read`, `snapshotBegin` or `snapshotEnd`.
  * @property {number} sequence The message's sequence number in the stream.
  * @property {string} eventId The message's id: unique in the stream, and the same for every delivery.
- * @property {number} attempt 1 the first time, and one more for each retry and each redelivery.
+ * @property {number} attempt 1 the first time, and one more for each retry and each redelivery,
+ *   except a handover.
  * @property {Document} [previousDocument] The pre-image, if the message has it.
  * @property {Record<string, unknown>} [updatedFields] The new values of an update by dotted path,
  *   if the message describes the update.

@@ -85,6 +85,19 @@ export class Message {
   }
 }
 
+/**
+ * Return the subject for answering another message of the same consumer.
+ *
+ * @param {Message} model
+ * @param {number} seq
+ * @param {number} consumerSeq
+ */
+export function replyFor(model, seq, consumerSeq) {
+  const tokens = model.reply.split(".");
+  tokens.splice(tokens.length === 9 ? 4 : 6, 3, "1", String(seq), String(consumerSeq));
+  return tokens.join(".");
+}
+
 const warnedMethods = new Set();
 
 /** @param {string} method */

@@ -60,6 +60,8 @@ export const STALLED = "Nats-Consumer-Stalled";
  * @property {string} [apiPrefix] For another JetStream domain or account, such as `$JS.hub.API`.
  */
 
+/** @typedef {(error: Error | null, reply: Reply) => void} Callback */
+
 /** Sends requests about one stream, and owns the consumers that it creates. */
 export class Api {
   /** Whether a missing stream is worth waiting for, because it has existed. */
@@ -68,8 +70,6 @@ export class Api {
   #usesUnnamedConsumers = false;
   /** @type {Set<Consumer>} */
   #consumers = new Set();
-  /** @type {{unsubscribe(): void} | undefined} The subscription that awaits late messages. */
-  #lastPull;
   outage = new Outage();
 
   /**
@@ -111,12 +111,6 @@ export class Api {
     await this.outage.pause(this.stream, error);
   }
 
-  #newInbox() {
-    // The connection's options are not part of its declared type.
-    const inboxPrefix = /** @type {any} */ (this.connection).options?.inboxPrefix ?? "_INBOX";
-    return `${inboxPrefix}.${uniqueName()}`;
-  }
-
   /**
    * Send a request, and pass each reply to `receive` until that returns true. Fails on a denial, a
    * reconnect, an abort, or the server's silence.
@@ -136,19 +130,18 @@ export class Api {
    *
    * @param {string} consumer
    * @param {{batch: number}} request
-   * @param {(reply: Reply) => void} deliver Takes each message, even one that trails the status.
+   * @param {PullInbox} pullInbox Takes the messages.
    * @returns {Promise<Reply["headers"]>}
    */
-  async pull(consumer, request, deliver) {
+  async pull(consumer, request, pullInbox) {
     const subject = `${this.prefix}.CONSUMER.MSG.NEXT.${this.stream}.${consumer}`;
     let status;
     let wanted = request.batch;
     const receive = (/** @type {Reply} */ reply) => {
-      if (reply.reply) deliver(reply);
-      else status = reply.headers;
+      if (!reply.reply) status = reply.headers;
       return !reply.reply || --wanted === 0;
     };
-    await this.#send([[subject, request]], receive, { isPull: true });
+    await this.#send([[subject, request]], receive, { pullInbox });
     return status;
   }
 
@@ -167,12 +160,13 @@ export class Api {
    *
    * @param {[subject: string, body: object | string | undefined][]} requests
    * @param {(reply: Reply) => boolean} receive
+   * @param {{minTimeoutMs?: number, pullInbox?: PullInbox}} options
    */
-  async #send(requests, receive, { minTimeoutMs = 0, isPull = false } = {}) {
+  async #send(requests, receive, { minTimeoutMs = 0, pullInbox } = {}) {
     const { connection, signal } = this;
     signal?.throwIfAborted();
-    const inbox = this.#newInbox();
-    const needed = new Set([requests[0][0], inbox]);
+    const inbox = pullInbox?.nextSubject() ?? newInbox(connection);
+    const needed = new Set([requests[0][0], pullInbox?.filter ?? inbox]);
     const listeners = statusListeners(connection);
     /** @type {(() => void)[]} */
     const cleanups = [];
@@ -204,27 +198,23 @@ export class Api {
           listeners.delete(onStatus);
           signal?.removeEventListener("abort", onAbort);
         });
-        const replies = connection.subscribe(inbox, {
-          callback(/** @type {Error | null} */ error, /** @type {Reply} */ reply) {
-            if (error) return; // a denial, which the connection's status reports as well
-            timer.refresh();
-            try {
-              const isUnheard = !reply.reply && reply.headers?.code === 503;
-              if (isUnheard) throw new NoRespondersError("no server offers JetStream");
-              if (reply.headers?.has(STALLED)) needed.add(reply.headers.get(STALLED));
-              if (receive(reply)) finish(undefined);
-              else if (isPull)
-                lastStatus = lastStatus?.refresh() ?? setTimeout(finish, LAST_STATUS_MS);
-            } catch (error) {
-              fail(error);
-            }
-          },
-        });
-        cleanups.push(() => {
-          if (!isPull) return replies.unsubscribe();
-          this.#lastPull?.unsubscribe();
-          this.#lastPull = replies;
-        });
+        /** @type {Callback} */
+        const callback = (error, reply) => {
+          if (error) return; // a denial, which the connection's status reports as well
+          timer.refresh();
+          try {
+            const isUnheard = !reply.reply && reply.headers?.code === 503;
+            if (isUnheard) throw new NoRespondersError("no server offers JetStream");
+            if (reply.headers?.has(STALLED)) needed.add(reply.headers.get(STALLED));
+            if (receive(reply)) finish(undefined);
+            else if (pullInbox)
+              lastStatus = lastStatus?.refresh() ?? setTimeout(finish, LAST_STATUS_MS);
+          } catch (error) {
+            fail(error);
+          }
+        };
+        const replies = (pullInbox ?? connection).subscribe(inbox, { callback });
+        cleanups.push(() => replies.unsubscribe());
         for (const [subject, body] of requests) {
           const request = typeof body === "function" ? body(inbox) : body;
           const data = typeof request === "object" ? JSON.stringify(request) : request;
@@ -342,14 +332,13 @@ export class Api {
     const body = JSON.stringify({ stream_name: this.stream, config, action: "update" });
     const subject = `${this.prefix}.${consumer.createVerb}`;
     try {
-      this.connection.publish(subject, body, { reply: this.#newInbox() });
+      this.connection.publish(subject, body, { reply: newInbox(this.connection) });
     } catch {
       // The connection is closed, so the consumer has to time out.
     }
   }
 
   releaseAll() {
-    this.#lastPull?.unsubscribe();
     for (const consumer of this.#consumers) this.release(consumer);
   }
 
@@ -368,6 +357,64 @@ export class Api {
     this.release(consumer);
     if (message !== undefined) return message;
     throw new UnavailableError("a message was removed while it was being read");
+  }
+}
+
+/**
+ * One subscription for all pulls from a durable consumer, which outlasts reconnects too.
+ *
+ * A cluster sends a message only after replicating its delivery, so several pulls can end before
+ * their messages arrive. The connection runs callbacks in the order of arrival, so `deliver` has
+ * taken a message before any request sees a later reply. An iterator wouldn't guarantee that.
+ */
+export class PullInbox {
+  /** @type {{unsubscribe(): void} | undefined} */
+  #subscription;
+  /** @type {{subject: string, callback: Callback} | undefined} */
+  #pull;
+  #pulls = 0;
+  #connection;
+  #deliver;
+  #prefix;
+
+  /**
+   * @param {NatsConnection} connection
+   * @param {(reply: Reply) => void} deliver Takes each message, and must not throw.
+   */
+  constructor(connection, deliver) {
+    this.#connection = connection;
+    this.#deliver = deliver;
+    this.#prefix = newInbox(connection);
+    this.filter = `${this.#prefix}.*`;
+  }
+
+  /** Each pull has its own subject, because a status may trail an earlier pull. */
+  nextSubject() {
+    return `${this.#prefix}.${++this.#pulls}`;
+  }
+
+  /**
+   * Show the current pull its status, and all messages: a message doesn't name its pull.
+   *
+   * @param {string} subject
+   * @param {{callback: Callback}} options
+   */
+  subscribe(subject, { callback }) {
+    this.#subscription ??= this.#connection.subscribe(this.filter, { callback: this.#receive });
+    this.#pull = { subject, callback };
+    return { unsubscribe: () => (this.#pull = undefined) };
+  }
+
+  /** @type {Callback} */
+  #receive = (error, reply) => {
+    if (error) return this.close(); // a denial, which the next pull runs into again
+    if (reply.reply) this.#deliver(reply);
+    if (reply.reply || reply.subject === this.#pull?.subject) this.#pull?.callback(null, reply);
+  };
+
+  close() {
+    this.#subscription?.unsubscribe();
+    this.#subscription = undefined;
   }
 }
 
@@ -516,5 +563,7 @@ export function statusListeners(connection) {
   return listeners;
 }
 
+/** @param {any} connection With the options, which NatsConnection doesn't declare. */
+const newInbox = (connection) => `${connection.options?.inboxPrefix ?? "_INBOX"}.${uniqueName()}`;
 const uniqueName = () => randomBytes(11).toString("hex");
 export const newConsumerName = () => `mnc-${uniqueName()}`;

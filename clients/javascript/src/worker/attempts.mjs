@@ -1,54 +1,39 @@
-// Calls the handler for a partition's changes, and decides what follows a failure.
-//
-// A change that kills the process leaves nothing but its delivery count, and all other changes in the
-// window have the same count. So a *suspect* runs alone, and the consumer's metadata names it
-// meanwhile. A replica that finds this note knows the culprit.
+// Calls the handler for a partition's changes, and carries out the policy if a call fails.
 
+import { setTimeout as sleep } from "node:timers/promises";
 import { asOutboxMessage, decode, noDocument } from "../decoding.mjs";
 import { toMs } from "../delivery.mjs";
 import { describeError, warn, workLost } from "../errors.mjs";
-import { covers } from "../names.mjs";
 import { passBarrier } from "./barrier.mjs";
 import { callHandler, thrownBy } from "./calls.mjs";
-import { Health } from "./health.mjs";
+import { SUSPECT_NOTE, markSuspects, toSuspectNote } from "./handover.mjs";
+import { Standbys } from "./standbys.mjs";
 import { after, now, unless } from "./waiting.mjs";
 
 /** @import { DeliveredChange } from "../change.mjs" */
+/** @import { Api } from "../session.mjs" */
 /** @import { Thrown } from "./calls.mjs" */
 /** @import { ConsumerState } from "./consumer.mjs" */
-/** @import { Failures } from "./health.mjs" */
+/** @import { Entry } from "./entry.mjs" */
+/** @import { Call } from "./policy.mjs" */
 /** @import { Replica } from "./replica.mjs" */
-/** @import { Entry, Window } from "./window.mjs" */
+/** @import { Window } from "./window.mjs" */
 
-const SUSPECT_NOTE = "mnc.suspect";
-/** How long a failure waits for another running call to show that the handler works. */
-const PROOF_MS = 5000;
+/** A call that takes longer isn't worth waiting for. */
+const SLOW_MS = 5000;
+const POLL_MS = 20;
 
-/**
- * One attempt at a change or a batch.
- *
- * @typedef {object} Call
- * @property {Entry[]} batch
- * @property {number} beganAtMs
- * @property {boolean} isAtBarrier Whether it waits for other partitions, and therefore takes up none
- *   of the concurrency.
- * @property {boolean} [isReported]
- */
-
-/** @typedef {Thrown & {entry: Entry, history: Failures, beganAtMs: number, endedAtMs: number}} Failure */
-
-/** The running and the failed calls of one partition. */
+/** The running calls of one partition. */
 export class Attempts {
-  health = new Health();
-  /** @type {Set<Call>} */
-  running = new Set();
+  /** @type {Map<Call, string[]>} Each call, the oldest first, with the warnings logged about it. */
+  running = new Map();
   endedAtMs = 0;
-  restsUntilMs = 0;
-  /** @type {Failure[]} */
-  #undecided = [];
+  /** The last change that has failed here, and therefore doesn't kill the process. */
+  #failedSeq = 0;
   #replica;
   #group;
   #options;
+  #policy;
   #number;
   #window;
   #wake;
@@ -63,18 +48,16 @@ export class Attempts {
     this.#replica = replica;
     this.#group = replica.group;
     this.#options = replica.options;
+    this.#policy = replica.policy;
     this.#number = number;
     this.#window = window;
     this.#wake = wake;
+    this.standbys = new Standbys(replica.group, replica.group.consumers[number]);
   }
 
-  /** @param {Entry[]} batch */
-  start(batch) {
-    for (const entry of batch) entry.state = "running";
-    const { count, drops } = this.#group.partitions;
-    const isAtBarrier = count > 1 && covers(drops, batch[0].message.subject);
-    const call = { batch, beganAtMs: now(), isAtBarrier };
-    this.running.add(call);
+  /** @param {Call} call */
+  start(call) {
+    this.running.set(call, []);
     this.#replica.spawn(this.#run(call));
   }
 
@@ -82,19 +65,18 @@ export class Attempts {
   async #run(call) {
     const [entry] = call.batch;
     try {
+      if (this.#window.isPinned && (await this.#replica.needsBreak())) return;
       if (call.isAtBarrier && !(await this.#passBarrier(call))) return;
       const changes = await this.#prepare(call.batch);
-      let thrown;
-      if (entry.isSuspect) thrown = await this.#trySuspect(entry, changes[0]);
-      else if (entry.fatal) await this.#giveUp(entry, changes[0], entry.fatal);
-      else thrown = await this.#try(call.batch, changes);
-      if (thrown) this.#fail(call, thrown);
+      const attempt = entry.suspicion ? this.#trySuspect(call, changes) : this.#try(call, changes);
+      const thrown = await attempt;
+      if (thrown) await this.#settle(entry, thrown);
     } catch (error) {
       this.#window.mode = "draining";
       throw error;
     } finally {
-      for (const each of call.batch) if (each.state === "running") each.state = "waiting";
       this.running.delete(call);
+      this.#replica.scheduler.end(call);
       this.endedAtMs = now();
       this.#replica.scheduleSoon();
       this.#wake();
@@ -128,17 +110,17 @@ export class Attempts {
     const changes = [];
     for (const entry of batch) {
       let { change, message } = entry;
-      if (entry.isUsed || message.headers?.has("Mnc-Payload")) {
+      if (entry.wasStarted || message.headers?.has("Mnc-Payload")) {
         change = await decode(group.connection, message, { signal, apiPrefix });
       }
-      entry.isUsed = true;
+      entry.wasStarted = true;
       const isBareUpdate = change.action === "none" && change.key;
       if (change.action === "unreadable" && !acceptUnreadable) {
         change = asOutboxMessage(change);
       } else if (isBareUpdate && (await group.publicationOf(entry.collection))?.omitsDocuments) {
         Object.assign(change, { action: "unreadable", error: noDocument(message) });
       }
-      change.attempt = entry.deliveries + entry.retries;
+      change.attempt = entry.attempts + 1;
       changes.push(change);
     }
     return changes;
@@ -147,151 +129,109 @@ export class Attempts {
   /**
    * Call the handler, and return its error if that is down to a single change.
    *
-   * @param {Entry[]} batch
+   * @param {Call} call
    * @param {DeliveredChange[]} changes
    * @returns {Promise<Thrown | null>}
    */
-  async #try(batch, changes) {
+  async #try(call, changes) {
     const { name, acceptUnreadable, batchSize } = this.#options;
+    const [replica, { batch }] = [this.#replica, call];
     const [first] = batch;
-    if (!this.#owns(first)) return null;
     const unreadable = !acceptUnreadable && changes.find((it) => it.action === "unreadable");
     const argument = batchSize ? changes : changes[0];
+    if (!this.#mayStart(first)) return null; // nothing may be awaited before the handler's call
     const thrown = unreadable || (await callHandler(this.#options, argument));
     if (!thrown) {
-      this.health.succeed();
-      this.#replica.state.failures = 0;
-      for (const entry of batch) entry.state = "done";
+      const windows = replica.partitions.map((it) => it.window);
+      this.#policy.succeed(call, windows, replica.scheduler.running.size);
+      replica.state.failures = 0;
       return null;
     }
+    const nowMs = now();
+    this.#policy.fail(call, nowMs);
+    const delayMs = first.retryAtMs - nowMs;
+    if (delayMs > 0) after(delayMs, () => replica.scheduleSoon()).unref();
     const problem = describeError(thrown.error);
     if (batch.length > 1) {
-      warn(
-        `the worker ${name} splits a failed batch of ${batch.length}: ${problem.split("\n")[0]}`,
-      );
-      for (const entry of batch) entry.batchLimit = Math.ceil(batch.length / 2);
+      const [step, summary] = [delayMs > 0 ? "retries" : "splits", problem.split("\n")[0]];
+      warn(`the worker ${name} ${step} a failed batch of ${batch.length}: ${summary}`);
       return null;
     }
+    replica.state.failures++;
+    this.#failedSeq = first.seq;
     const hint = unreadable ? "; `acceptUnreadable` would pass it to the handler" : "";
     warn(
-      `attempt ${first.deliveries + first.retries} of the worker ${name} at message ${first.seq} ` +
-        `failed${hint} (${describe(first)}): ${problem}`,
+      `attempt ${first.attempts} of the worker ${name} at message ${first.seq} ` +
+        `failed${hint} (${first.describe()}): ${problem}`,
     );
     return thrown;
   }
 
   /**
-   * Check again, because a barrier, a large payload or a note may have taken long.
+   * Check again, because a barrier, a large payload, a note or another handler may have taken long.
    *
    * @param {Entry} entry
    */
-  #owns(entry) {
-    return this.#window.holds(entry) && this.#window.isLeased(now());
+  #mayStart(entry) {
+    const window = this.#window;
+    // Without a pin, a replica that stops still handles the message of its last pull.
+    const isAllowed = window.isPinned ? window.mayStart(now()) : window.isLeased(now());
+    return isAllowed && window.holds(entry);
   }
 
   // --- failures ----------------------------------------------------------------------------------
 
   /**
-   * @param {Call} call
+   * Retry a change that has failed alone, here or on another replica, or give up on it.
+   *
+   * @param {Entry} entry
    * @param {Thrown} thrown
    */
-  #fail({ batch: [entry], beganAtMs }, { error }) {
-    this.#replica.state.failures++;
-    const history = this.health.fail(entry.message);
-    const failure = { entry, error, history, beganAtMs, endedAtMs: now() };
-    entry.state = "failed";
-    entry.batchLimit = 1;
-    entry.retryAtMs = now() + this.#options.backoffMs(this.#attemptsIn(failure));
-    if (this.health.blamesChange(history)) this.#decide(failure, 0);
-    else this.#undecided.push(failure);
-  }
-
-  /**
-   * Ignore the deliveries of a pinned consumer, which each handover of the window raises.
-   *
-   * @param {Failure} failure
-   */
-  #attemptsIn({ history, entry }) {
-    return this.#window.isPinned ? history.count : entry.deliveries;
-  }
-
-  /** Say whether a failure awaits the next `observe`. */
-  needsStandbys() {
-    const [failure] = this.#undecided;
-    if (!failure) return false;
-    const isIdle = !this.running.size && !this.#window.nextBatch(now()).length;
-    const isOld = now() >= failure.endedAtMs + PROOF_MS;
-    return isIdle || isOld || this.health.blamesChange(failure.history);
-  }
-
-  /**
-   * Decide on the failures, and drop failing changes that the consumer no longer has.
-   *
-   * @param {ConsumerState} state
-   */
-  observe({ waitingPulls, acknowledgedSeq }) {
-    if (waitingPulls) this.health.peerSeenAtMs = now();
-    while (this.needsStandbys()) {
-      this.#decide(/** @type {Failure} */ (this.#undecided.shift()), waitingPulls);
-    }
-    this.health.forget(acknowledgedSeq);
-    const stuck = [
-      ...[...this.#window.entries.values()].filter((it) => it.retries && it.state === "waiting"),
-      ...[...this.running].filter((it) => it.isAtBarrier).map((it) => it.batch[0]),
-    ];
-    const gone = stuck.filter((it) => it.seq <= acknowledgedSeq);
-    if (gone.length) this.#replica.spawn(this.#replica.losses.checkReturned(gone[0].message));
-    for (const entry of gone) {
-      this.#window.remove(entry);
-      warn(
-        `message ${entry.seq} of the worker ${this.#options.name} was skipped by an operator or ` +
-          `removed from the stream (${describe(entry)})`,
-      );
-    }
-  }
-
-  /**
-   * Pass the change on to another replica, give up on it, or retry it.
-   *
-   * @param {Failure} failure
-   * @param {number} standbys
-   */
-  #decide(failure, standbys) {
-    const { entry, history, error } = failure;
-    const { maxAttempts, onGiveUp } = this.#options;
+  async #settle(entry, thrown) {
     const window = this.#window;
-    if (!window.holds(entry) || window.mode === "draining") return;
-    entry.state = "waiting";
-    const isLast = maxAttempts && this.#attemptsIn(failure) >= maxAttempts;
-    if (this.health.passesOn(history, standbys)) {
-      this.#rest(failure);
-    } else if (isLast && this.health.mayGiveUp(history, entry.message, now())) {
-      if (onGiveUp) {
-        entry.fatal = { error };
-        entry.retryAtMs = 0;
-        return;
-      }
-      this.#replica.fail(error);
-    }
-    entry.retries++;
-    // JetStream counts an expired message as acknowledged, so nobody else would notice.
+    const isLeaving = !!(await unless(this.#replica.stopping, this.#shouldLeave(entry)));
+    if (!window.holds(entry)) return;
     const delayMs = Math.max(entry.retryAtMs - now(), 0);
+    if (isLeaving) this.#rest(window.isPinned ? 0 : delayMs);
+    if (this.#policy.givesUp(entry, { isLeaving })) {
+      const [change] = await this.#prepare([entry]); // without the handler's edits
+      change.attempt = entry.attempts;
+      return this.#giveUp(entry, change, thrown);
+    }
+    // JetStream counts an expired message as acknowledged, so nobody else would notice.
     const ageMs = Date.now() + delayMs + 1000 - toMs(entry.message.timestampNanos);
     if (ageMs >= this.#group.streamState.maxAgeMs) {
       this.#replica.fail(workLost(`message ${entry.seq} expires before its next attempt`));
     }
-    if (window.isPinned) after(delayMs, () => this.#replica.scheduleSoon()).unref();
-    else window.mode = "draining"; // any replica may make the next attempt
+    if (!window.isPinned) window.mode = "draining"; // any replica may make the next attempt
   }
 
-  /** @param {Failure} failure */
-  #rest({ entry, beganAtMs, endedAtMs }) {
-    if (this.#window.isPinned || (this.health.rests && entry.deliveries === 1)) {
-      entry.retryAtMs = now(); // the others needn't wait for a replica that keeps failing
+  /**
+   * First wait for the other running calls, which may show that this replica works.
+   *
+   * @param {Entry} entry
+   */
+  async #shouldLeave(entry) {
+    const { scheduler, stopping: signal } = this.#replica;
+    const calls = [...scheduler.running].filter((it) => !it.isAtBarrier);
+    const isUndecided = (/** @type {Call} */ call) =>
+      scheduler.running.has(call) &&
+      call.batch[0].state === "running" &&
+      now() < call.beganAtMs + SLOW_MS;
+    const mayBeBroken = () => this.#policy.mayBeBroken(entry, now());
+    while (mayBeBroken() && (await this.standbys.areWaiting())) {
+      if (!calls.some(isUndecided)) return mayBeBroken();
+      await sleep(POLL_MS, null, { signal });
     }
-    const restMs = this.health.restMs(endedAtMs - beganAtMs);
+    return false;
+  }
+
+  /** @param {number} delayMs */
+  #rest(delayMs) {
     this.#window.mode = "draining";
-    this.restsUntilMs = entry.retryAtMs + restMs;
+    if (this.standbys.haveTurn) return;
+    const restMs = delayMs + this.#policy.restMs(now());
+    this.standbys.giveTurn(restMs);
     warn(
       `this replica of the worker ${this.#options.name} has no recent success, and leaves the ` +
         `changes to the others for ${Math.round(restMs / 1000)} s`,
@@ -304,15 +244,40 @@ export class Attempts {
    * @param {Thrown} fatal
    */
   async #giveUp(entry, change, fatal) {
-    if (!this.#owns(entry)) return;
+    const window = this.#window;
+    while (!(window.holds(entry) && window.isLeased(now()))) {
+      if (!window.holds(entry) || this.#replica.stopping.aborted) return;
+      await sleep(POLL_MS);
+    }
     const { onGiveUp } = this.#options;
     const thrown = onGiveUp ? await thrownBy(() => onGiveUp(change, fatal.error)) : fatal;
     if (thrown) {
-      entry.retryAtMs = now() + this.#options.backoffMs(change.attempt);
-      this.#window.mode = "draining";
+      entry.retryAtMs = now() + this.#policy.backoffMs(entry.attempts);
+      window.mode = "draining";
       this.#replica.fail(thrown.error);
     } else {
       entry.state = "done";
+    }
+  }
+
+  /**
+   * Drop the stuck changes that the consumer no longer has.
+   *
+   * @param {ConsumerState} state
+   */
+  dropSkipped({ acknowledgedSeq }) {
+    const stuck = [
+      ...this.#window.list().filter((it) => it.failures && it.state === "waiting"),
+      ...[...this.running.keys()].filter((it) => it.isAtBarrier).map((it) => it.batch[0]),
+    ];
+    const gone = stuck.filter((it) => it.seq <= acknowledgedSeq);
+    if (gone.length) this.#replica.spawn(this.#replica.losses.checkReturned(gone[0].message));
+    for (const entry of gone) {
+      this.#window.remove(entry);
+      warn(
+        `message ${entry.seq} of the worker ${this.#options.name} was skipped by an operator or ` +
+          `removed from the stream (${entry.describe()})`,
+      );
     }
   }
 
@@ -323,43 +288,45 @@ export class Attempts {
    *
    * @param {ConsumerState} state
    */
-  findSuspects(state) {
-    const { maxAttempts, changesAtOnce } = this.#options;
-    if (!maxAttempts) return;
-    const entries = [...this.#window.entries.values()];
-    const culprit = entries.find((it) => noteFor(it) === state.metadata[SUSPECT_NOTE]);
-    if (culprit) culprit.fatal = killed(culprit);
-    // An ordinary deploy delivers a pinned consumer's whole window a second time.
-    const least = Math.max(maxAttempts, state.isPinned ? 3 : 2);
-    const suspects = entries.filter(
-      (it) => it.state === "waiting" && it.deliveries >= least && !this.health.failures.has(it.seq),
-    );
-    for (const entry of culprit ? [culprit] : suspects.slice(0, changesAtOnce)) {
-      entry.isSuspect = true;
-      entry.batchLimit = 1;
+  findSuspects({ metadata }) {
+    const { name, maxAttempts, changesAtOnce } = this.#options;
+    const count = markSuspects(this.#window, metadata, maxAttempts, changesAtOnce);
+    if (!count) return;
+    if (this.#window.isPinned) {
+      warn(
+        `replicas of the worker ${name} have died repeatedly with the same changes: ${count} of ` +
+          "these now run alone, to find the one that kills the process",
+      );
+    } else {
+      const harmless = this.#window.entries.get(this.#failedSeq);
+      if (harmless) harmless.suspicion = "";
     }
   }
 
   /**
-   * @param {Entry} entry
-   * @param {DeliveredChange} change
+   * @param {Call} call
+   * @param {DeliveredChange[]} changes
    */
-  async #trySuspect(entry, change) {
+  async #trySuspect(call, changes) {
     const { name, maxAttempts, onGiveUp } = this.#options;
-    if (!entry.fatal && !(await this.#note(noteFor(entry)))) {
+    const [entry] = call.batch;
+    if (entry.suspicion === "suspect" && !(await this.#note(toSuspectNote(entry)))) {
       // Without the permission for notes, only the deliveries of a lone change are evidence.
-      const isOver = entry.deliveries > maxAttempts && !this.#window.isPinned;
-      if (isOver && onGiveUp) entry.fatal = killed(entry);
+      for (const each of this.#window.list()) each.suspicion = "";
+      const isOver = entry.attempts >= maxAttempts && !this.#window.isPinned;
+      if (isOver && onGiveUp) entry.suspicion = "culprit";
     }
     let thrown = null;
-    if (entry.fatal) {
-      warn(`the worker ${name} gives up: ${entry.fatal.error}`);
-      await this.#giveUp(entry, change, entry.fatal);
+    if (entry.suspicion === "culprit") {
+      const problem = `the process died or froze during the last attempt at message ${entry.seq}`;
+      const error = new Error(`${problem} (${entry.describe()})`);
+      warn(`the worker ${name} gives up: ${error.message}`);
+      await this.#giveUp(entry, changes[0], { error });
     } else {
-      thrown = await this.#try([entry], [change]);
+      thrown = await this.#try(call, changes);
     }
     await this.#note("");
-    entry.isSuspect = entry.state === "running" && !thrown; // without a lease, it wasn't tried
+    if (entry.state !== "running") entry.suspicion = ""; // otherwise the lease was suspended
     return thrown;
   }
 
@@ -370,10 +337,10 @@ export class Attempts {
    */
   async #note(text) {
     const consumer = this.#group.consumers[this.#number];
+    const write = (/** @type {Api} */ api) => consumer.note(api, SUSPECT_NOTE, () => text);
     do {
-      const deadline = AbortSignal.timeout(PROOF_MS);
-      const writing = this.#group.retry((api) => consumer.note(api, SUSPECT_NOTE, text), deadline);
-      const isAllowed = await unless(deadline, writing);
+      const deadline = AbortSignal.timeout(SLOW_MS);
+      const isAllowed = await unless(deadline, this.#group.retry(write, deadline));
       if (isAllowed !== undefined) return isAllowed;
     } while (!this.#replica.stopping.aborted);
     return true;
@@ -381,38 +348,34 @@ export class Attempts {
 
   // --- slow calls --------------------------------------------------------------------------------
 
-  /** Say whether draining the window would take more than a moment. */
-  isSlow() {
-    return [...this.running].some((it) => now() > it.beganAtMs + PROOF_MS);
+  /** Return the calls that have been running for that long, the oldest first. */
+  slowCalls(longerThanMs = SLOW_MS) {
+    const beganBeforeMs = now() - longerThanMs;
+    return [...this.running.keys()].filter((it) => it.beganAtMs < beganBeforeMs);
   }
 
   warnIfSlow() {
-    for (const call of this.running) {
-      const tookMs = now() - call.beganAtMs;
-      if (tookMs <= this.#group.ackWaitMs || call.isReported || call.isAtBarrier) continue;
-      call.isReported = true;
-      const [first, ...others] = call.batch;
-      const more = others.length ? `, and ${others.length} more` : "";
-      warn(
-        `the handler of the worker ${this.#options.name} has been running for ` +
-          `${Math.round(tookMs / 1000)} s at message ${first.seq} (${describe(first)}${more}): ` +
-          "`timeoutMs` can limit that",
-      );
+    for (const call of this.slowCalls(this.#group.ackWaitMs)) this.#warnOnce(call, "");
+    if (this.#window.isPinned && this.#window.mode !== "complete") {
+      const [oldest] = this.slowCalls();
+      if (oldest) this.#warnOnce(oldest, ", and all other documents wait for this call");
     }
   }
-}
 
-/** @param {Entry} entry */
-function describe({ change, collection }) {
-  const document = change.key ? `, document ${change.key}` : "";
-  return `${change.operation || "change"} in ${collection}${document}`;
-}
-
-/** @param {Entry} entry */
-const noteFor = ({ seq, message }) => `${seq} ${message.timestampNanos}`;
-
-/** @param {Entry} entry */
-function killed(entry) {
-  const problem = `the process died or froze during the last attempt at message ${entry.seq}`;
-  return { error: new Error(`${problem} (${describe(entry)})`) };
+  /**
+   * @param {Call} call
+   * @param {string} effect
+   */
+  #warnOnce(call, effect) {
+    const logged = this.running.get(call);
+    if (call.isAtBarrier || !logged || logged.includes(effect)) return;
+    logged.push(effect);
+    const [first, ...others] = call.batch;
+    const more = others.length ? `, and ${others.length} more` : "";
+    warn(
+      `the handler of the worker ${this.#options.name} has been running for ` +
+        `${Math.round((now() - call.beganAtMs) / 1000)} s at message ${first.seq} ` +
+        `(${first.describe()}${more})${effect}: \`timeoutMs\` can limit that`,
+    );
+  }
 }

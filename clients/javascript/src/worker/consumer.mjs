@@ -12,17 +12,19 @@ const CONSUMER_EXISTS = 10148;
 const NOTHING_TO_UPDATE = 10149;
 
 export const PRIORITY_GROUP = "mnc";
+/** A replica loses its pin after this time without a pull. */
+export const PIN_MS = 3000;
 export const PINNING = {
   priority_policy: "pinned_client",
   priority_groups: [PRIORITY_GROUP],
-  priority_timeout: 3000 * NS_PER_MS,
+  priority_timeout: PIN_MS * NS_PER_MS,
 };
 
 /** @typedef {Record<string, any>} Config */
 
 /** What a worker needs from the answer to CONSUMER.INFO. */
 export class ConsumerState {
-  /** @param {ConsumerInfo} info */
+  /** @param {ConsumerInfo & {priority_groups?: {pinned_client_id?: string}[]}} info */
   constructor(info) {
     /** @type {Config} */
     this.config = info.config;
@@ -35,6 +37,8 @@ export class ConsumerState {
     this.unacknowledged = info.num_ack_pending;
     this.undelivered = info.num_pending;
     this.waitingPulls = info.num_waiting;
+    /** The id of the pinned replica's pulls; empty if no replica is pinned. */
+    this.pin = info.priority_groups?.[0]?.pinned_client_id ?? "";
   }
 }
 
@@ -91,14 +95,14 @@ export class Consumer {
    *
    * @param {Api} api
    * @param {string} name
-   * @param {string} text
+   * @param {(state: ConsumerState) => string} text
    */
   async note(api, name, text) {
     if (!this.#takesNotes) return false;
     try {
       await this.update(api, (it) => ({
         ...it.config,
-        metadata: { ...it.metadata, [name]: text },
+        metadata: { ...it.metadata, [name]: text(it) },
       }));
     } catch (error) {
       if (!(error instanceof PermissionDeniedError)) throw error;

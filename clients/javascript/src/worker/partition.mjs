@@ -6,32 +6,34 @@
 import { setTimeout as sleep } from "node:timers/promises";
 import { linkOf } from "../audit.mjs";
 import { decodeEvent } from "../decoding.mjs";
-import { Message, NO_LINK, NS_PER_MS } from "../delivery.mjs";
+import { Message, NO_LINK, NS_PER_MS, replyFor } from "../delivery.mjs";
 import { NO_CONSUMER, UnavailableError, hasCode, warn, workLost } from "../errors.mjs";
-import { PULL_WAIT_MS, statusListeners } from "../session.mjs";
+import { covers } from "../names.mjs";
+import { PULL_WAIT_MS, PullInbox, statusListeners } from "../session.mjs";
 import { Attempts } from "./attempts.mjs";
 import { PRIORITY_GROUP } from "./consumer.mjs";
-import { MIN_REST_MS } from "./health.mjs";
+import { Entry, inStreamOrder } from "./entry.mjs";
+import { HANDOVER_NOTE, inherit, toNote } from "./handover.mjs";
+import { MIN_REST_MS } from "./policy.mjs";
 import { PROGRESS_NOTE } from "./progress.mjs";
 import { Alarm, now } from "./waiting.mjs";
-import { Entry, Window } from "./window.mjs";
+import { Window } from "./window.mjs";
 
 /** @import { Api } from "../session.mjs" */
 /** @import { ConsumerState } from "./consumer.mjs" */
 /** @import { Progress } from "./progress.mjs" */
 /** @import { Replica } from "./replica.mjs" */
+/** @import { Reading } from "./window.mjs" */
 
 const [ACK, NAK, IN_PROGRESS] = ["+ACK", "-NAK", "+WPI"];
 const MAX_WINDOW_BYTES = 64 * 2 ** 20;
 /** A consumer counts as deleted once it is missing so often in a row: a restart can hide it. */
 const MAX_ABSENCES = 8;
-/** Time for a late delivery, or for another replica that is between two pulls. */
-const SECOND_LOOK_MS = 100;
+const HANDOVER_NOTE_MS = 2000;
 const FAREWELL_MS = 8000;
 
 /** One replica's side of one consumer. */
 export class Partition {
-  pin = "";
   #pullAlarm = new Alarm();
   #ackAlarm = new Alarm();
   #pulledAtMs = 0;
@@ -39,6 +41,8 @@ export class Partition {
   #syncedAtMs = 0;
   #wasInterrupted = true;
   #absences = 0;
+  /** @type {Message | undefined} */
+  #lastMessage;
   /** The oldest of the messages that were last returned to JetStream. */
   #returnedSeq = 0;
   /**
@@ -50,6 +54,8 @@ export class Partition {
   #replica;
   #group;
   #consumer;
+  #standbys;
+  #inbox;
   #state;
   #renewMs;
   #pullMs;
@@ -72,6 +78,15 @@ export class Partition {
     this.window = new Window(group.ackWaitMs, { isKeyed: options.concurrency > 1 });
     this.window.interrupt();
     this.attempts = new Attempts(replica, number, this.window, () => this.wake());
+    this.#standbys = this.attempts.standbys;
+    this.#inbox = new PullInbox(group.connection, (reply) => {
+      try {
+        this.#receive(new Message(reply));
+      } catch (error) {
+        this.window.mode = "draining";
+        replica.fail(error);
+      }
+    });
     /** Without a signal, because a shutdown still has to return the messages. */
     this.api = group.newApi();
   }
@@ -105,7 +120,7 @@ export class Partition {
     } finally {
       this.window.mode = "draining";
       listeners.delete(onStatus);
-      this.api.releaseAll();
+      this.#inbox.close();
       ending.abort();
       this.#ackAlarm.set();
     }
@@ -139,7 +154,13 @@ export class Partition {
   #isFinished() {
     if (!this.#replica.stopping.aborted || this.attempts.running.size) return false;
     const busyAtMs = Math.max(this.attempts.endedAtMs, this.#pulledAtMs);
-    return !this.window.size || now() > busyAtMs + this.#group.ackWaitMs;
+    const isEmpty = !this.window.size && !this.#mayGetLateDeliveries();
+    return isEmpty || now() > busyAtMs + this.#group.ackWaitMs;
+  }
+
+  /** In a cluster, a pull can end before its messages arrive. */
+  #mayGetLateDeliveries() {
+    return !!this.window.pin && this.#pulledAtMs > this.#syncedAtMs && !this.#wasInterrupted;
   }
 
   async #step() {
@@ -152,6 +173,11 @@ export class Partition {
     if (window.mode === "draining" && window.size) await this.#drain();
     else if (this.#wantsMessages()) await this.#pull();
     else if (!this.#isFinished()) await this.#pullAlarm.nap(this.#pullMs);
+    // A new leader dates a message by its publication unless it has had a progress report.
+    const slow = this.attempts.slowCalls(this.#pullMs / 2).at(0)?.batch[0];
+    if (slow && window.holds(slow) && slow.receivedAtMs > this.#renewedAtMs) {
+      this.api.connection.publish(slow.message.reply, IN_PROGRESS);
+    }
     this.attempts.warnIfSlow();
   }
 
@@ -159,9 +185,8 @@ export class Partition {
 
   #wantsMessages() {
     if (this.window.size) return this.window.isPinned;
-    const isResting = now() < this.attempts.restsUntilMs;
     const isBusy = this.attempts.running.size || this.progress.doubts.length;
-    return !(isResting || isBusy || this.#replica.stopping.aborted);
+    return !(this.#standbys.haveTurn || isBusy || this.#replica.stopping.aborted);
   }
 
   /** Wait up to a second. A shutdown awaits the pull, so that no message is stranded. */
@@ -170,8 +195,9 @@ export class Partition {
     const { config, unacknowledged } = this.#state;
     const isComplete = window.mode === "complete";
     let [batch, maxBytes] = [1, 0];
-    if (this.pin) {
-      batch = isComplete ? config.max_ack_pending : Math.max(unacknowledged - window.size, 1);
+    if (window.pin) {
+      const missing = unacknowledged - window.size;
+      batch = window.mode === "collecting" ? Math.max(missing, 1) : config.max_ack_pending;
       batch = Math.min(batch, config.max_batch || batch);
       maxBytes = 2 * (api.connection.info?.max_payload ?? 2 ** 20);
     }
@@ -180,18 +206,21 @@ export class Partition {
     const request = {
       batch,
       max_bytes: isFull ? 1 : maxBytes, // 1 only keeps the pin
-      expires: Math.round((window.size || this.pin ? this.#pullMs : PULL_WAIT_MS) * NS_PER_MS),
+      expires: Math.round(this.#pullMs * NS_PER_MS),
       group: PRIORITY_GROUP,
-      id: this.pin,
+      id: window.pin,
     };
     this.#pulledAtMs = now();
-    const status = await api.pull(this.#consumer.name, request, (it) =>
-      this.#receive(new Message(it)),
-    );
+    window.notePull(this.#pulledAtMs);
+    this.#standbys.ownPulls = 1;
+    const status = await api
+      .pull(this.#consumer.name, request, this.#inbox)
+      .finally(() => (this.#standbys.ownPulls = 0));
     if (!status) return;
     const { code, description } = status;
-    if (code === 423 || (code === 400 && this.pin)) {
-      this.pin = "";
+    if (code === 423 || (code === 400 && window.pin)) {
+      window.pin = "";
+      window.interrupt(); // the consumer may have a new leader
     } else if (code !== 408 && !/Exceeds MaxBytes|Completed/.test(description)) {
       throw new UnavailableError(description || "the consumer doesn't answer");
     }
@@ -202,24 +231,11 @@ export class Partition {
   #receive(message) {
     const { window, progress } = this;
     const { partitions, stream } = this.#group;
-    let entry;
-    try {
-      entry = this.#toEntry(message);
-    } catch (error) {
-      window.mode = "draining";
-      this.#replica.fail(error);
-      return;
-    }
+    const entry = this.#toEntry(message);
     if (!entry.collection) progress.skip(message);
     else progress.deliver(message, partitions.count === 1 ? linkOf(message, stream) : NO_LINK);
-    if (!window.size) {
-      this.#renewedAtMs = this.#pulledAtMs;
-      if (window.consumerSeq >= 0 && window.consumerSeq < message.info.deliverySequence - 1) {
-        this.attempts.health.peerSeenAtMs = entry.receivedAtMs;
-      }
-    }
-    this.pin = message.headers?.get("Nats-Pin-Id") ?? "";
-    window.receive(entry, this.#pulledAtMs);
+    this.#lastMessage = message;
+    window.receive(entry);
     if (entry.state === "done") this.#ackAlarm.set();
     this.#replica.scheduleSoon();
   }
@@ -230,15 +246,17 @@ export class Partition {
    * @param {Message} message
    */
   #toEntry(message) {
-    if (!this.#group.partitions.fit(message)) throw this.#group.subjectsChanged();
+    const { partitions } = this.#group;
+    if (!partitions.fit(message)) throw this.#group.subjectsChanged();
     const { selection, batchSize } = this.#replica.options;
     const { headers, seq } = message;
     // A large payload is fetched for one call at a time, to bound the memory. The reference to it
     // has the operation and the key.
-    const batchLimit = headers?.has("Mnc-Payload") ? 1 : batchSize || 1;
+    const maxBatch = headers?.has("Mnc-Payload") ? 1 : batchSize || 1;
     const change = decodeEvent(message, message.data);
     const collection = headers?.has("Nats-Marker-Reason") ? "" : selection.collectionOf(change);
-    const entry = new Entry(message, change, collection, now(), batchLimit);
+    const entry = new Entry(message, change, collection, now(), maxBatch);
+    entry.isShared = partitions.count > 1 && covers(partitions.drops, message.subject);
     const earlier = this.#disowned.get(seq);
     this.#disowned.delete(seq);
     if (!collection || !selection.hasOperation(change)) {
@@ -254,36 +272,44 @@ export class Partition {
   // --- comparing the window with the consumer ----------------------------------------------------
 
   #needsSync() {
-    const hasPinsToShare = this.pin && this.#group.partitions.count > 1;
-    const intervalMs = hasPinsToShare ? this.#renewMs : this.#group.intervalMs;
-    if (this.#wasInterrupted || now() >= this.#syncedAtMs + intervalMs) return true;
-    const isDue = now() >= this.#renewedAtMs + this.#renewMs || this.attempts.needsStandbys();
-    return this.window.size > 0 && (isDue || this.window.mode === "collecting");
+    const { window } = this;
+    if (this.#needsRenewal() || (window.size && window.mode === "collecting")) return true;
+    if (this.#replica.stopping.aborted || (window.size && window.mode === "draining")) {
+      return this.#mayGetLateDeliveries();
+    }
+    const hasLostPin = window.isPinned && !window.pin;
+    return window.size > 0 && (hasLostPin || !window.mayStart(now()));
+  }
+
+  #needsRenewal() {
+    const isDue = now() >= this.#renewedAtMs + Math.min(this.#renewMs, this.#group.intervalMs);
+    return isDue || this.#wasInterrupted || !this.window.isLeased(now());
   }
 
   async #sync() {
-    const { window, attempts } = this;
+    const { window } = this;
     const { streamState, partitions, publications } = this.#group;
     const known = partitions.count === 1 ? [...publications.values()] : [];
     const eventSeq = Math.max(0, ...known.map((it) => it.link.previous));
-    if (now() >= this.#renewedAtMs + this.#renewMs || this.#wasInterrupted) this.#reportProgress();
-    const askedAtMs = this.#renewedAtMs;
-    let { state, missing } = await this.#read();
-    const isSurprising = window.size && state.consumerSeq !== window.consumerSeq;
-    if (isSurprising || (attempts.needsStandbys() && !state.waitingPulls)) {
-      await sleep(SECOND_LOOK_MS);
-      ({ state, missing } = await this.#read());
+    if (this.#needsRenewal()) this.#reportProgress();
+    let reading, pauses;
+    for (;;) {
+      const { consumerSeq } = window;
+      reading = await this.#read();
+      // A late delivery outdates the reading, so nothing may be awaited between here and #confirm.
+      if (consumerSeq !== window.consumerSeq) continue;
+      pauses ??= reading.state.pin === window.pin ? [0.1, 0.4] : [0.1];
+      const share = pauses.shift();
+      if (!share || !window.lacksDeliveries(reading)) break;
+      await sleep(share * this.#pullMs);
     }
-    this.#state = state;
-    this.#syncedAtMs = now();
-    this.progress.observe(state, streamState.lastSeq, eventSeq, this.#wasInterrupted);
-    this.#wasInterrupted = false;
-    const earlierMode = window.mode;
-    window.isPinned = state.isPinned;
-    this.#disown(window.confirm(state.consumerSeq, missing, askedAtMs, now()));
-    if (earlierMode === "collecting" && window.mode === "complete") attempts.findSuspects(state);
-    attempts.observe(state);
-    this.#sharePins(state);
+    this.progress.observe(reading.state, streamState.lastSeq, eventSeq, this.#wasInterrupted);
+    const recalled = this.#confirm(reading);
+    if (recalled.length) {
+      if (window.mode === "reclaiming") this.#replica.spawn(this.#recallDuringPull(recalled));
+      else await this.#recall(this.api, recalled);
+    }
+    this.#sharePins(reading.state);
     this.api.outage.end();
     this.#replica.updatePhase();
     this.#replica.scheduleSoon();
@@ -291,26 +317,44 @@ export class Partition {
   }
 
   #reportProgress() {
-    const nowMs = (this.#renewedAtMs = now());
-    for (const { receivedAtMs, message } of this.window.entries.values()) {
-      if (nowMs >= receivedAtMs + this.#renewMs / 2 || !this.window.isLeased(nowMs)) {
-        this.api.connection.publish(message.reply, IN_PROGRESS);
-      }
+    this.#renewedAtMs = now();
+    for (const { message } of this.window.entries.values()) {
+      this.api.connection.publish(message.reply, IN_PROGRESS);
     }
   }
 
-  /** Return the consumer's state, and how many of its messages the window lacks. */
+  /** @returns {Promise<Reading>} */
   async #read() {
-    for (;;) {
-      const { size, consumerSeq } = this.window;
-      const state = await this.#consumer.read(this.api).catch((error) => {
-        if (!hasCode(error, NO_CONSUMER) || ++this.#absences < MAX_ABSENCES) throw error;
-        throw workLost(`the consumer ${this.#consumer.name} or its stream was deleted`);
-      });
-      this.#absences = 0;
-      const isCurrent = consumerSeq === this.window.consumerSeq; // a cluster's deliveries can be late
-      if (isCurrent) return { state, missing: state.unacknowledged - size };
+    const [held, askedAtMs, reportedAtMs] = [this.window.size, now(), this.#renewedAtMs];
+    const state = await this.#consumer.read(this.api).catch((error) => {
+      if (!hasCode(error, NO_CONSUMER) || ++this.#absences < MAX_ABSENCES) throw error;
+      throw workLost(`the consumer ${this.#consumer.name} or its stream was deleted`);
+    });
+    this.#absences = 0;
+    return { state, missing: state.unacknowledged - held, askedAtMs, reportedAtMs };
+  }
+
+  /**
+   * Apply a reading, and return the stream sequence numbers to recall.
+   *
+   * @param {Reading} reading
+   */
+  #confirm(reading) {
+    const { window, attempts } = this;
+    const state = (this.#state = reading.state);
+    this.#syncedAtMs = now();
+    this.#wasInterrupted = false;
+    const earlierMode = window.mode;
+    const { disowned, recalled } = window.confirm(reading, this.#syncedAtMs);
+    this.#disown(disowned);
+    if (earlierMode === "collecting") inherit(window, state.metadata);
+    if (earlierMode === "collecting" && window.mode === "complete") {
+      this.#replica.policy.takeOver(window, this.#syncedAtMs);
+      attempts.findSuspects(state);
     }
+    attempts.dropSkipped(state);
+    this.#standbys.observe(state);
+    return recalled;
   }
 
   /** @param {Entry[]} entries */
@@ -330,13 +374,14 @@ export class Partition {
    * @param {ConsumerState} state
    */
   #sharePins(state) {
+    const { window } = this;
     const { partitions } = this.#replica;
     const share = Math.ceil(partitions.length / (state.waitingPulls + 1));
-    const isSettled = this.window.mode === "complete" && !this.attempts.isSlow();
-    if (this.pin && isSettled && partitions.filter((it) => it.pin).length > share) {
-      this.pin = "";
-      this.window.mode = "draining";
-      this.attempts.restsUntilMs = now() + MIN_REST_MS;
+    const isSettled = window.mode === "complete" && !this.attempts.slowCalls().length;
+    if (window.pin && isSettled && partitions.filter((it) => it.window.pin).length > share) {
+      window.pin = "";
+      window.mode = "draining";
+      this.#standbys.giveTurn(MIN_REST_MS);
     }
   }
 
@@ -355,15 +400,62 @@ export class Partition {
     this.#replica.scheduleSoon();
   }
 
+  /**
+   * Reject messages that this replica hasn't received. JetStream ignores other numbers.
+   *
+   * @param {Api} api
+   * @param {number[]} seqs At least one.
+   */
+  async #recall(api, seqs) {
+    const [model, { consumerSeq }] = [this.#lastMessage, this.#state];
+    if (model) await api.answer(seqs.map((seq) => [replyFor(model, seq, consumerSeq), NAK]));
+  }
+
+  /**
+   * Recall twice: JetStream serves pulls in turn, and the other replica's comes first.
+   *
+   * @param {number[]} seqs
+   */
+  async #recallDuringPull(seqs) {
+    const [window, api] = [this.window, this.#group.newApi(this.#replica.stopping)];
+    try {
+      for (let round = 0; round < 2; round++) {
+        await sleep(this.#pullMs / 4);
+        if (window.mode === "reclaiming" && window.isLeased(now())) await this.#recall(api, seqs);
+      }
+    } catch (error) {
+      if (!(error instanceof UnavailableError)) throw error; // the next comparison tries again
+    }
+  }
+
   /** Return the remaining messages, once the handled ones are acknowledged. */
   async #drain() {
-    const [window, nowMs] = [this.window, now()];
-    const isBusy = this.attempts.running.size || window.nextAcknowledgements(nowMs).length;
-    if (isBusy || !window.isLeased(nowMs)) {
+    const { window, attempts } = this;
+    const nowMs = now();
+    const isLeaving = this.#replica.stopping.aborted || this.#standbys.haveTurn;
+    if (!isLeaving && attempts.slowCalls().length && window.reclaim(nowMs)) return;
+    if (attempts.running.size || window.nextAcknowledgements(nowMs).length) {
       this.#ackAlarm.set();
-      return this.#pullAlarm.nap(this.#pullMs);
+      await this.#pullAlarm.nap(this.#pullMs);
+    } else if (window.isLeased(nowMs)) {
+      if (window.isPinned || !window.list().some((it) => it.retryAtMs)) await this.#noteHandover();
+      if (!window.isLeased(now())) await this.#sync();
+      const isDraining = window.size && window.mode === "draining";
+      if (isDraining && window.isLeased(now())) await this.#returnMessages();
     }
-    const entries = window.clear().sort((a, b) => a.seq - b.seq);
+  }
+
+  /** Don't wait long: without the note, the handover only counts as an attempt. */
+  async #noteHandover() {
+    const text = (/** @type {ConsumerState} */ state) =>
+      toNote(this.window.list(), state.metadata, state.acknowledgedSeq);
+    const write = (/** @type {Api} */ api) => this.#consumer.note(api, HANDOVER_NOTE, text);
+    await this.#group.retry(write, AbortSignal.timeout(HANDOVER_NOTE_MS)).catch(() => {});
+  }
+
+  async #returnMessages() {
+    const [window, nowMs] = [this.window, now()];
+    const entries = inStreamOrder(window.clear());
     this.#returnedSeq = entries[0].seq;
     const unhandled = window.isPinned && entries.find((it) => it.state !== "done");
     if (unhandled) this.#replica.spawn(this.#replica.losses.checkReturned(unhandled.message));
@@ -384,6 +476,6 @@ export class Partition {
     // The ack floor of a quiet partition can be far older than its unacknowledged messages.
     const oldestSeq = Math.max(state.acknowledgedSeq + 1, this.#returnedSeq);
     const note = this.progress.toNote(state.unacknowledged ? oldestSeq : 0);
-    await this.#consumer.note(api, PROGRESS_NOTE, note);
+    await this.#consumer.note(api, PROGRESS_NOTE, () => note);
   }
 }

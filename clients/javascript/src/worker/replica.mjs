@@ -1,21 +1,31 @@
 // Runs one replica of a worker, and shares its concurrency among the partitions.
 
 import { setMaxListeners } from "node:events";
+import { setImmediate as immediate } from "node:timers/promises";
 import { Group } from "./group.mjs";
 import { LossWatch } from "./losses.mjs";
 import { Partition } from "./partition.mjs";
+import { Policy } from "./policy.mjs";
 import { Progress } from "./progress.mjs";
+import { Scheduler } from "./scheduler.mjs";
 import { after, now, unless } from "./waiting.mjs";
 
 /** @import { NatsConnection } from "../session.mjs" */
+/** @import { Attempts } from "./attempts.mjs" */
 /** @import { Thrown } from "./calls.mjs" */
 /** @import { Options } from "./options.mjs" */
 /** @import { WorkerState } from "./state.mjs" */
+/** @import { Window } from "./window.mjs" */
+
+/** After handlers have blocked the event loop for that long, the pulls get a break to run in. */
+const [MAX_BLOCKING_MS, BREAK_MS] = [50, 5];
 
 /** The first error stops all partitions gracefully. */
 export class Replica {
   /** @type {Partition[]} */
   partitions = [];
+  /** Known once there are partitions. */
+  scheduler = /** @type {Scheduler} */ ({});
   #stopper = new AbortController();
   stopping = this.#stopper.signal;
   /** @type {LossWatch} */
@@ -26,7 +36,10 @@ export class Replica {
   #thrown;
   #isScheduled = false;
   /** @type {NodeJS.Timeout | undefined} */
-  #batchTimer;
+  #timer;
+  /** When the first of the calls that were started together got to run. */
+  #firstCallAtMs = Infinity;
+  #breakUntilMs = 0;
 
   /**
    * @param {NatsConnection} connection
@@ -38,6 +51,7 @@ export class Replica {
     this.options = options;
     this.state = state;
     this.group = new Group(connection, stream, options, this.stopping);
+    this.policy = new Policy(options.retryDelayMs, options.maxAttempts);
     setMaxListeners(0, this.stopping); // each partition and each call may listen
   }
 
@@ -49,17 +63,19 @@ export class Replica {
     this.spawn(this.#start());
     while (this.#tasks.size) await Promise.all(this.#tasks);
     signal?.removeEventListener("abort", stop);
-    clearTimeout(this.#batchTimer);
+    clearTimeout(this.#timer);
     this.partitions = [];
     if (this.#thrown) throw this.#thrown.error;
   }
 
   async #start() {
-    const { group } = this;
+    const { group, options } = this;
     await group.findStream();
     // The service may have to be ready before it can write the collection's first document.
     this.state.phase = "running";
     const states = await group.join();
+    const concurrency = options.concurrency > 1 ? options.concurrency : states.length;
+    this.scheduler = new Scheduler(this.policy, concurrency, options.batchWaitMs, group.ackWaitMs);
     const progress = states.map((it) => new Progress(it, states, group.floorSeq));
     this.partitions = states.map((it, number) => new Partition(this, number, it, progress[number]));
     for (const partition of this.partitions) this.spawn(partition.run());
@@ -109,49 +125,45 @@ export class Replica {
     setImmediate(() => this.schedule());
   }
 
-  /** Start as many calls as the windows and the concurrency allow, the oldest first. */
+  /** Start the calls that are due. */
   schedule() {
-    const { partitions, options } = this;
     this.#isScheduled = false;
     const nowMs = now();
-    if (partitions.some((it) => it.progress.doubts.length)) this.losses.alarm.set();
-    const calls = partitions
-      .flatMap((it) => [...it.attempts.running])
-      .filter((it) => !it.isAtBarrier);
-    // A call that has survived for so long is not what kills the process.
-    const recent = calls.filter((it) => nowMs < it.beganAtMs + this.group.ackWaitMs);
-    const limit = options.concurrency > 1 ? options.concurrency : partitions.length;
-    if (calls.length >= limit || recent.some((it) => it.batch[0].isSuspect)) return;
-    let ready = partitions.map((it) => ({ partition: it, batch: this.#nextBatch(it, nowMs) }));
-    for (let started = 0; started < limit - calls.length; started++) {
-      ready = ready.filter((it) => it.batch.length);
-      if (!ready.length) return;
-      const oldest = ready.reduce((a, b) => (a.batch[0].seq <= b.batch[0].seq ? a : b));
-      const { partition, batch } = oldest;
-      if (batch[0].isSuspect) {
-        if (!recent.length && !started) partition.attempts.start(batch);
-        return;
-      }
-      partition.attempts.start(batch);
-      oldest.batch = this.#nextBatch(partition, nowMs);
+    if (nowMs < this.#breakUntilMs) return this.#scheduleIn(this.#breakUntilMs - nowMs);
+    /** @type {Map<Window, Attempts>} */
+    const owners = new Map();
+    for (const { window, progress, attempts } of this.partitions) {
+      const isClosing = window.isPinned && this.stopping.aborted;
+      if (progress.doubts.length) this.losses.alarm.set();
+      else if (window.size && !isClosing) owners.set(window, attempts);
     }
+    if (!owners.size) return;
+    for (const call of this.scheduler.start([...owners.keys()], nowMs)) {
+      this.#firstCallAtMs = Infinity;
+      owners.get(call.window)?.start(call);
+    }
+    if (this.scheduler.wakeAtMs < Infinity) this.#scheduleIn(this.scheduler.wakeAtMs - nowMs);
+  }
+
+  /** @param {number} waitMs */
+  #scheduleIn(waitMs) {
+    clearTimeout(this.#timer);
+    this.#timer = after(waitMs, () => this.schedule());
   }
 
   /**
-   * @param {Partition} partition
-   * @param {number} nowMs
+   * Say whether to put a call off, because those before it have blocked the event loop.
+   *
+   * Otherwise 16 handlers that block for 0.3 seconds each would outlast the pin. As microtasks, all
+   * calls would pass this check before the first handler blocks. So each call waits for an immediate
+   * of its own, before which Node runs all microtasks of the previous call.
    */
-  #nextBatch({ window, progress }, nowMs) {
-    const isClosing = this.stopping.aborted && window.isPinned;
-    if (!window.size || progress.doubts.length || isClosing) return [];
-    const batch = window.nextBatch(nowMs);
-    if (!batch.length || batch.length >= batch[0].batchLimit || !window.isPinned) return batch;
-    const waitMs = batch[0].receivedAtMs + this.options.batchWaitMs - nowMs;
-    if (waitMs <= 0) return batch;
-    this.#batchTimer ??= after(waitMs, () => {
-      this.#batchTimer = undefined;
-      this.schedule();
-    });
-    return [];
+  async needsBreak() {
+    await immediate();
+    const nowMs = now();
+    this.#firstCallAtMs = Math.min(this.#firstCallAtMs, nowMs);
+    const isBlocked = nowMs > this.#firstCallAtMs + MAX_BLOCKING_MS;
+    if (isBlocked) this.#breakUntilMs = nowMs + BREAK_MS;
+    return isBlocked;
   }
 }

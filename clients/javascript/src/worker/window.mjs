@@ -4,73 +4,84 @@
 //
 // 1. A replica starts handlers only if its window is *complete*: it holds all unacknowledged messages.
 // 2. It starts and acknowledges them only during its *lease*, in which JetStream redelivers nothing.
-// 3. A change is started, unless both are in one batch, and acknowledged only after the consumer has
-//    confirmed the acknowledgement of the document's previous change.
+//    A new leader breaks that promise, so a replica whose pin may have lapsed starts nothing either.
+// 3. A change is started, unless both are in one batch, only after the consumer has confirmed the
+//    acknowledgement of the document's previous change. A document's newest handled change is
+//    acknowledged last, so that a redelivery always ends with it.
 // 4. Once a delivery has gone elsewhere, the window *drains*: its running handlers finish, and the
 //    other messages go back to JetStream.
+//
+// A replica has a *claim* for as long as it can prove that no other window has been complete since
+// its own. No other replica can be running a handler then, so two shortcuts are safe. The replica
+// *recalls* the deliveries that it has missed, which would otherwise take `ack_wait` to come again.
+// And if a slow call keeps the window from draining, it *reclaims* the pin and the other messages.
 
-/** @import { DeliveredChange } from "../change.mjs" */
-/** @import { Message } from "../delivery.mjs" */
-/** @import { Thrown } from "./calls.mjs" */
+import { PIN_MS } from "./consumer.mjs";
+import { inStreamOrder } from "./entry.mjs";
 
-/** An unacknowledged message that this replica holds. */
-export class Entry {
-  /**
-   * A change is `failed` until the replica has decided what follows.
-   *
-   * @type {"waiting" | "running" | "failed" | "done"}
-   */
-  state = "waiting";
-  retryAtMs = 0;
-  /** The failed attempts since the message was delivered. */
-  retries = 0;
-  /** @type {Thrown | null} If set, the next step is to give up on the change. */
-  fatal = null;
-  /** Whether the change may have killed a replica. */
-  isSuspect = false;
-  /** Whether `change` was passed to the handler, which may have modified it. */
-  isUsed = false;
+/** @import { ConsumerState } from "./consumer.mjs" */
+/** @import { Entry } from "./entry.mjs" */
 
-  /**
-   * @param {Message} message
-   * @param {DeliveredChange} change
-   * @param {string} collection
-   * @param {number} receivedAtMs
-   * @param {number} batchLimit
-   */
-  constructor(message, change, collection, receivedAtMs, batchLimit) {
-    this.message = message;
-    this.seq = message.seq;
-    this.change = change;
-    this.collection = collection;
-    /** Changes with the same key stay in order. A *barrier*, such as a drop, has none. */
-    this.key = change.key ? `${collection} ${change.key}` : "";
-    this.receivedAtMs = receivedAtMs;
-    /** The largest batch that may contain the change. It halves with each failed batch. */
-    this.batchLimit = this.key ? batchLimit : 1;
-  }
+/** The sequence numbers of missed deliveries are unknown, so a recall names all candidates. */
+const MAX_RECALLED = 50_000;
 
-  /** How often the consumer has delivered the message, including this time. */
-  get deliveries() {
-    return this.message.info.deliveryCount;
-  }
-}
+/**
+ * The end of the unbroken series of deliveries that followed a complete window.
+ *
+ * @typedef {object} Claim
+ * @property {number} consumerSeq
+ * @property {number} seq
+ * @property {string} pin
+ * @property {number} reportedAtMs When the replica last reported progress on the complete window.
+ * @property {boolean} [hasSurvivedGap]
+ */
+
+/**
+ * The consumer's state, and the circumstances of the request for it.
+ *
+ * @typedef {object} Reading
+ * @property {ConsumerState} state
+ * @property {number} missing The number of unacknowledged messages, minus that of the entries at
+ *   `askedAtMs`.
+ * @property {number} askedAtMs
+ * @property {number} reportedAtMs When the replica had last reported progress on all entries.
+ */
+
+/**
+ * What a replica has to do after comparing its window with the consumer.
+ *
+ * @typedef {object} Confirmation
+ * @property {Entry[]} disowned The entries that are no longer this replica's.
+ * @property {number[]} recalled The stream sequence numbers to reject, so that JetStream delivers
+ *   them again.
+ */
 
 /** The messages that one replica holds of one consumer, in stream order once it is complete. */
 export class Window {
   /** @type {Map<number, Entry>} */
   entries = new Map();
   sizeBytes = 0;
-  /** @type {"collecting" | "complete" | "draining"} */
+  /** @type {"collecting" | "complete" | "draining" | "reclaiming"} */
   mode = "collecting";
   /** Whether the consumer may deliver several messages at once, to its pinned replica. */
   isPinned = false;
+  /** The id for the next pull. */
+  pin = "";
+  /** The id that was reclaimed from another replica, which may still be using it. */
+  #sharedPin = "";
   /** The number of the last delivery to this replica. */
   consumerSeq = -1;
-  /** Whether a delivery has gone elsewhere since the window was last empty. */
+  /** Whether a delivery has gone elsewhere since the window was last empty or complete. */
   #hasGap = false;
   #highestSeq = 0;
-  #leasedUntilMs = 0;
+  /** How many redelivered messages a collecting window must end up with; 0 if unknown. */
+  #redeliveriesDue = 0;
+  /** @type {Claim | null} */
+  #claim = null;
+  /** @type {Reading[]} The last two, the newest first. */
+  #readings = [];
+  #leasedUntilMs = -Infinity;
+  #pinnedUntilMs = -Infinity;
   #isInterrupted = false;
   #leaseMs;
   #isKeyed;
@@ -88,30 +99,41 @@ export class Window {
     return this.entries.size;
   }
 
+  list() {
+    return [...this.entries.values()];
+  }
+
   // --- ownership ---------------------------------------------------------------------------------
 
-  /**
-   * @param {Entry} entry
-   * @param {number} pulledAtMs A time before the message's delivery.
-   */
-  receive(entry, pulledAtMs) {
+  /** @param {Entry} entry */
+  receive(entry) {
     const { message, seq } = entry;
+    const consumerSeq = message.info.deliverySequence;
     const held = this.entries.get(seq);
-    const isNext = message.info.deliverySequence === this.consumerSeq + 1;
+    const isNext = consumerSeq === this.consumerSeq + 1;
     const isOlder = seq <= this.#highestSeq && !held;
-    this.isPinned = !!message.headers?.has("Nats-Pin-Id");
+    this.pin = message.headers?.get("Nats-Pin-Id") ?? "";
+    this.isPinned = !!this.pin;
     this.#hasGap = this.size > 0 && (this.#hasGap || !isNext);
     if (!this.size) {
-      this.#leasedUntilMs = pulledAtMs + this.#leaseMs;
-      this.#highestSeq = 0;
+      this.#leasedUntilMs = Infinity;
+      this.#highestSeq = this.#redeliveriesDue = 0;
       // Without a pin, a new message is only delivered after all others were acknowledged.
       const isOnly = !this.isPinned || (isNext && this.mode === "complete");
-      this.mode = isOnly && entry.deliveries === 1 ? "complete" : "collecting";
-    } else if (!isNext || (isOlder && this.mode === "complete")) {
+      this.mode = isOnly && !entry.earlierDeliveries ? "complete" : "collecting";
+    } else if (this.mode !== "reclaiming" && (!isNext || (isOlder && this.mode === "complete"))) {
       this.mode = "draining";
+      this.#isInterrupted = true;
     }
-    this.consumerSeq = message.info.deliverySequence;
+    this.#leasedUntilMs = Math.min(this.#leasedUntilMs, this.#leaseOf(consumerSeq));
+    this.consumerSeq = consumerSeq;
     this.#highestSeq = Math.max(this.#highestSeq, seq);
+    const claim = this.#claim;
+    if (claim && claim.consumerSeq + 1 === consumerSeq) {
+      claim.consumerSeq = consumerSeq;
+      claim.pin = this.pin;
+      claim.seq = Math.max(claim.seq, seq);
+    }
     if (held) {
       held.message = message;
     } else {
@@ -121,29 +143,77 @@ export class Window {
   }
 
   /**
-   * Apply the consumer's state, and return the entries that are no longer this replica's.
+   * Date a delivery by the consumer's state: it may be late, and doesn't name its pull.
    *
    * @param {number} consumerSeq
-   * @param {number} missing The number of unacknowledged messages minus that of the entries.
-   * @param {number} askedAtMs When the replica reported progress on the entries.
-   * @param {number} nowMs
    */
-  confirm(consumerSeq, missing, askedAtMs, nowMs) {
-    this.#isInterrupted = false;
-    const isLatest = consumerSeq === this.consumerSeq && !this.#hasGap;
-    const isKept = this.isPinned && nowMs < this.#leasedUntilMs;
-    if (!(isLatest || isKept) || consumerSeq < this.consumerSeq) return this.clear();
+  #leaseOf(consumerSeq) {
+    const before = this.#readings.find((it) => it.state.consumerSeq < consumerSeq);
+    return before ? before.reportedAtMs + this.#leaseMs : -Infinity;
+  }
+
+  /**
+   * Say whether to wait for late deliveries, and read again before calling `confirm`.
+   *
+   * @param {Reading} reading
+   */
+  lacksDeliveries({ state, missing }) {
+    const isBehind = state.consumerSeq !== this.consumerSeq;
+    if (this.mode === "complete" && this.isPinned) return isBehind || missing > 0;
+    return isBehind && this.size > 0;
+  }
+
+  /**
+   * Apply the consumer's state, and renew the lease.
+   *
+   * @param {Reading} reading
+   * @param {number} nowMs
+   * @returns {Confirmation}
+   */
+  confirm(reading, nowMs) {
+    const { state, missing, askedAtMs, reportedAtMs } = reading;
     // No progress report takes a message out of the queue for redelivery.
-    const isOverdue =
-      this.isPinned && this.size > 0 && nowMs >= this.#leasedUntilMs + this.#leaseMs / 2;
-    this.#leasedUntilMs = askedAtMs + this.#leaseMs;
-    if (!isLatest || isOverdue || (this.mode === "complete" ? missing > 0 : missing < 0)) {
-      this.mode = "draining";
-    } else if (this.mode === "collecting" && !missing) {
-      this.mode = "complete";
-      this.entries = new Map([...this.entries].sort(([a], [b]) => a - b));
+    const isOverdue = this.size > 0 && nowMs >= this.#leasedUntilMs + this.#leaseMs / 2;
+    this.#readings = [reading, ...this.#readings.slice(0, 1)];
+    this.#leasedUntilMs = reportedAtMs + this.#leaseMs;
+    this.#isInterrupted = false;
+    this.isPinned = state.isPinned;
+    this.#pinnedUntilMs = askedAtMs + PIN_MS;
+    if (this.pin !== state.pin) this.pin = "";
+    this.#hasGap ||= state.consumerSeq !== this.consumerSeq;
+    const isLost = this.#hasGap && (isOverdue || !this.isPinned);
+    if (isLost || state.consumerSeq < this.consumerSeq) {
+      return { disowned: this.clear(), recalled: [] };
     }
-    return [];
+    if (isOverdue && this.isPinned) this.#drainWithoutClaim();
+    let recalled = this.#testClaim(state);
+    if (this.mode === "reclaiming") recalled = this.#continueReclaiming(reading);
+    else if (this.#hasGap || (this.mode === "complete" && missing > 0)) this.mode = "draining";
+    else if (this.mode === "collecting") this.#continueCollecting(reading);
+    if (this.mode === "complete" && this.isPinned) {
+      const { consumerSeq, pin } = this;
+      this.#claim = { consumerSeq, seq: state.deliveredSeq, pin, reportedAtMs };
+    }
+    return { disowned: [], recalled: nowMs < this.#pinnedUntilMs ? recalled : [] };
+  }
+
+  /** @param {Reading} reading */
+  #continueCollecting({ state, missing }) {
+    // A new leader redelivers messages early, so their former owner may still acknowledge them.
+    // Each of those would hide a missing message from the count.
+    const redelivered = this.list().filter((it) => it.earlierDeliveries);
+    if (redelivered.length) this.#redeliveriesDue ||= redelivered.length + missing;
+    if (missing > 0) return;
+    const hasTooFew = redelivered.length > 0 && redelivered.length < this.#redeliveriesDue;
+    const isMiscounted = hasTooFew || redelivered.some((it) => it.seq <= state.acknowledgedSeq);
+    if (missing < 0 || (isMiscounted && this.isPinned)) this.mode = "draining";
+    else this.#complete();
+  }
+
+  #complete() {
+    this.mode = "complete";
+    this.#hasGap = false;
+    this.entries = new Map([...this.entries].sort(([a], [b]) => a - b));
   }
 
   /** Suspend the lease until the next `confirm`, because a server may have restarted. */
@@ -154,6 +224,17 @@ export class Window {
   /** @param {number} nowMs */
   isLeased(nowMs) {
     return nowMs < this.#leasedUntilMs && !this.#isInterrupted;
+  }
+
+  /** @param {number} nowMs */
+  notePull(nowMs) {
+    if (nowMs < this.#pinnedUntilMs) this.#pinnedUntilMs = nowMs + PIN_MS;
+  }
+
+  /** @param {number} nowMs */
+  mayStart(nowMs) {
+    const hasStalled = this.isPinned && nowMs >= this.#pinnedUntilMs;
+    return this.mode === "complete" && this.isLeased(nowMs) && !hasStalled;
   }
 
   /** @param {Entry} entry */
@@ -170,23 +251,114 @@ export class Window {
 
   /** Forget all entries, and return them. */
   clear() {
-    const entries = [...this.entries.values()];
+    // Another replica may have reclaimed the pin.
+    if (this.#hasGap && !this.#isClaimedPin(this.pin)) this.pin = "";
+    const entries = this.list();
     this.entries.clear();
     this.sizeBytes = 0;
     this.mode = "collecting";
+    this.#claim = null;
     return entries;
+  }
+
+  // --- the claim ---------------------------------------------------------------------------------
+
+  /** @param {string} pin */
+  #isClaimedPin(pin) {
+    return !!pin && pin === this.#claim?.pin && pin !== this.#sharedPin;
+  }
+
+  #drainWithoutClaim() {
+    this.mode = "draining";
+    this.#claim = null;
+  }
+
+  /**
+   * At the first gap, either end the claim or return the deliveries to recall.
+   *
+   * @param {ConsumerState} state
+   */
+  #testClaim(state) {
+    const claim = this.#claim;
+    if (!claim || claim.hasSurvivedGap || state.consumerSeq === claim.consumerSeq) return [];
+    const held = this.list().filter(({ seq }) => state.acknowledgedSeq < seq && seq <= claim.seq);
+    // Another window can only have been complete with the pin and a delivery of every message.
+    claim.hasSurvivedGap =
+      this.#isClaimedPin(state.pin) ||
+      (held.length > 0 && state.consumerSeq - claim.consumerSeq < state.unacknowledged) ||
+      held.some((it) => it.state === "running" && it.receivedAtMs < claim.reportedAtMs);
+    if (claim.hasSurvivedGap) return this.#missed(claim, state);
+    this.#claim = null;
+    return [];
+  }
+
+  /**
+   * @param {Claim} claim
+   * @param {ConsumerState} state
+   */
+  #missed(claim, { deliveredSeq }) {
+    const firstSeq = Math.max(claim.seq, deliveredSeq - MAX_RECALLED) + 1;
+    const missed = [];
+    for (let seq = firstSeq; seq <= deliveredSeq; seq++) {
+      if (!this.entries.has(seq)) missed.push(seq);
+    }
+    return missed;
+  }
+
+  /**
+   * Try to complete a draining window again, and say whether that has begun.
+   *
+   * @param {number} nowMs
+   */
+  reclaim(nowMs) {
+    if (this.#claim && this.isLeased(nowMs) && !this.nextAcknowledgements(nowMs).length) {
+      this.mode = "reclaiming";
+    }
+    return this.mode === "reclaiming";
+  }
+
+  /**
+   * Pull with the other replica's pin, which that replica gives up when it sees a gap.
+   *
+   * @param {Reading} reading
+   */
+  #continueReclaiming({ state, missing }) {
+    const entries = inStreamOrder(this.entries.values());
+    const isRunning = entries.some((it) => it.state === "running");
+    if (!this.#claim || !isRunning || missing < 0 || entries[0].seq <= state.acknowledgedSeq) {
+      this.#drainWithoutClaim();
+      return [];
+    }
+    if (state.pin !== this.pin) this.pin = this.#sharedPin = state.pin;
+    if (missing) return this.#missed(this.#claim, state);
+    if (state.consumerSeq !== this.consumerSeq) {
+      // The other replica hasn't seen a gap yet.
+      const newest = entries.findLast((it) => it.state === "waiting");
+      return newest ? [newest.seq] : [];
+    }
+    this.#complete();
+    return [];
   }
 
   // --- order -------------------------------------------------------------------------------------
 
+  /** Yield the waiting changes that no earlier change holds up, regardless of any backoff. */
+  *heads() {
+    const seen = new Set();
+    for (const entry of this.entries.values()) {
+      if (entry.state === "waiting" && (entry.key ? !seen.has(entry.key) : !seen.size)) yield entry;
+      if (!entry.key || !this.#isKeyed) return;
+      seen.add(entry.key);
+    }
+  }
+
   /**
-   * Return the oldest changes that one call of the handler may take now.
+   * Return the oldest changes that one call of the handler may take, if `mayStart`.
    *
    * @param {number} nowMs
    * @returns {Entry[]}
    */
   nextBatch(nowMs) {
-    if (this.mode !== "complete" || !this.isLeased(nowMs)) return [];
     const batch = [];
     const blocked = new Set();
     let limit = Infinity;
@@ -203,20 +375,26 @@ export class Window {
   }
 
   /**
-   * Return the handled changes whose documents have no earlier change in the window.
+   * Return the handled changes to acknowledge at once, each document's in their order.
    *
    * @param {number} nowMs
    */
   nextAcknowledgements(nowMs) {
-    // While collecting, an acknowledgement in flight would falsify the count.
-    if (this.mode === "collecting" || !this.isLeased(nowMs)) return [];
-    const entries = [...this.entries.values()];
+    // While the messages are counted, an acknowledgement in flight would falsify the count.
+    const isCounting = this.mode === "collecting" || this.mode === "reclaiming";
+    if (isCounting || !this.isLeased(nowMs)) return [];
+    const entries = this.list();
     const end = entries.findLastIndex((it) => it.state === "done") + 1;
-    const seen = new Set();
-    return entries.slice(0, end).filter(({ key, state }) => {
-      const isOldest = !seen.has(key);
-      seen.add(key);
-      return isOldest && state === "done";
-    });
+    /** @type {Map<string, Entry[]>} */
+    const handled = new Map();
+    const blocked = new Set();
+    for (const entry of entries.slice(0, end)) {
+      if (entry.state !== "done") blocked.add(entry.key);
+      if (blocked.has(entry.key)) continue;
+      const earlier = handled.get(entry.key);
+      if (earlier) earlier.push(entry);
+      else handled.set(entry.key, [entry]);
+    }
+    return [...handled.values()].flatMap((it) => (it.length > 1 ? it.slice(0, -1) : it));
   }
 }

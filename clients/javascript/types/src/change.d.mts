@@ -12,7 +12,8 @@ export type ChangeBase<Document = Record<string, unknown>> = {
      */
     eventId: string;
     /**
-     * 1 the first time, and one more for each retry and each redelivery.
+     * 1 the first time, and one more for each retry and each redelivery,
+     * except a handover.
      */
     attempt: number;
     /**

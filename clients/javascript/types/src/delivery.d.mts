@@ -1,4 +1,12 @@
 /**
+ * Return the subject for answering another message of the same consumer.
+ *
+ * @param {Message} model
+ * @param {number} seq
+ * @param {number} consumerSeq
+ */
+export function replyFor(model: Message, seq: number, consumerSeq: number): string;
+/**
  * Throws unless `reply` is the consumer's delivery with this number.
  *
  * @param {Reply} reply

@@ -37,6 +37,7 @@ export const STALLED: "Nats-Consumer-Stalled";
  * @property {AbortSignal} [signal] Stops waiting, and throws the signal's reason.
  * @property {string} [apiPrefix] For another JetStream domain or account, such as `$JS.hub.API`.
  */
+/** @typedef {(error: Error | null, reply: Reply) => void} Callback */
 /** Sends requests about one stream, and owns the consumers that it creates. */
 export class Api {
     /**
@@ -81,12 +82,12 @@ export class Api {
      *
      * @param {string} consumer
      * @param {{batch: number}} request
-     * @param {(reply: Reply) => void} deliver Takes each message, even one that trails the status.
+     * @param {PullInbox} pullInbox Takes the messages.
      * @returns {Promise<Reply["headers"]>}
      */
     pull(consumer: string, request: {
         batch: number;
-    }, deliver: (reply: Reply) => void): Promise<Reply["headers"]>;
+    }, pullInbox: PullInbox): Promise<Reply["headers"]>;
     /**
      * Send acknowledgements, and wait until all are confirmed.
      *
@@ -132,6 +133,36 @@ export class Api {
      * @param {object} start
      */
     find(subject: string, leader: string, start: object): Promise<Message | null>;
+    #private;
+}
+/**
+ * One subscription for all pulls from a durable consumer, which outlasts reconnects too.
+ *
+ * A cluster sends a message only after replicating its delivery, so several pulls can end before
+ * their messages arrive. The connection runs callbacks in the order of arrival, so `deliver` has
+ * taken a message before any request sees a later reply. An iterator wouldn't guarantee that.
+ */
+export class PullInbox {
+    /**
+     * @param {NatsConnection} connection
+     * @param {(reply: Reply) => void} deliver Takes each message, and must not throw.
+     */
+    constructor(connection: NatsConnection, deliver: (reply: Reply) => void);
+    filter: string;
+    /** Each pull has its own subject, because a status may trail an earlier pull. */
+    nextSubject(): string;
+    /**
+     * Show the current pull its status, and all messages: a message doesn't name its pull.
+     *
+     * @param {string} subject
+     * @param {{callback: Callback}} options
+     */
+    subscribe(subject: string, { callback }: {
+        callback: Callback;
+    }): {
+        unsubscribe: () => undefined;
+    };
+    close(): void;
     #private;
 }
 /** An ephemeral pull consumer without acknowledgements. Discard it after any error. */
@@ -184,6 +215,7 @@ export type RequestOptions = {
      */
     apiPrefix?: string | undefined;
 };
+export type Callback = (error: Error | null, reply: Reply) => void;
 import { Outage } from "./outage.mjs";
 import type { Reply } from "./delivery.mjs";
 import { StreamState } from "./delivery.mjs";

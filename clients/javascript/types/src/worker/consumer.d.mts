@@ -7,6 +7,8 @@
  */
 export function resized(window: number, { config, isPinned, unacknowledged }: ConsumerState): Config;
 export const PRIORITY_GROUP: "mnc";
+/** A replica loses its pin after this time without a pull. */
+export const PIN_MS: 3000;
 export namespace PINNING {
     let priority_policy: string;
     let priority_groups: string[];
@@ -15,8 +17,12 @@ export namespace PINNING {
 /** @typedef {Record<string, any>} Config */
 /** What a worker needs from the answer to CONSUMER.INFO. */
 export class ConsumerState {
-    /** @param {ConsumerInfo} info */
-    constructor(info: ConsumerInfo);
+    /** @param {ConsumerInfo & {priority_groups?: {pinned_client_id?: string}[]}} info */
+    constructor(info: ConsumerInfo & {
+        priority_groups?: {
+            pinned_client_id?: string;
+        }[];
+    });
     /** @type {Config} */
     config: Config;
     metadata: Record<string, string>;
@@ -28,6 +34,8 @@ export class ConsumerState {
     unacknowledged: number;
     undelivered: number;
     waitingPulls: number;
+    /** The id of the pinned replica's pulls; empty if no replica is pinned. */
+    pin: string;
 }
 /** The consumer of one partition. */
 export class Consumer {
@@ -55,9 +63,9 @@ export class Consumer {
      *
      * @param {Api} api
      * @param {string} name
-     * @param {string} text
+     * @param {(state: ConsumerState) => string} text
      */
-    note(api: Api, name: string, text: string): Promise<boolean>;
+    note(api: Api, name: string, text: (state: ConsumerState) => string): Promise<boolean>;
     #private;
 }
 export type Config = Record<string, any>;

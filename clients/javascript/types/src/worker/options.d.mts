@@ -61,8 +61,6 @@ export class Options {
     changesAtOnce: number;
     /** The size of each partition's window. */
     get maxAckPending(): number;
-    /** @param {number} attempts */
-    backoffMs(attempts: number): number;
     #private;
 }
 /**

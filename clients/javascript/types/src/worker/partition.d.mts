@@ -7,7 +7,6 @@ export class Partition {
      * @param {Progress} progress
      */
     constructor(replica: Replica, number: number, state: ConsumerState, progress: Progress);
-    pin: string;
     progress: Progress;
     window: Window;
     attempts: Attempts;

@@ -1,7 +1,3 @@
-/** @import { NatsConnection } from "../session.mjs" */
-/** @import { Thrown } from "./calls.mjs" */
-/** @import { Options } from "./options.mjs" */
-/** @import { WorkerState } from "./state.mjs" */
 /** The first error stops all partitions gracefully. */
 export class Replica {
     /**
@@ -13,12 +9,15 @@ export class Replica {
     constructor(connection: NatsConnection, stream: string, options: Options, state: WorkerState);
     /** @type {Partition[]} */
     partitions: Partition[];
+    /** Known once there are partitions. */
+    scheduler: Scheduler;
     stopping: AbortSignal;
     /** @type {LossWatch} */
     losses: LossWatch;
     options: Options;
     state: WorkerState;
     group: Group;
+    policy: Policy;
     /** @param {AbortSignal} [signal] */
     run(signal?: AbortSignal): Promise<void>;
     /**
@@ -33,13 +32,23 @@ export class Replica {
     updatePhase(): void;
     /** Call `schedule` once for all that happens in this turn of the event loop. */
     scheduleSoon(): void;
-    /** Start as many calls as the windows and the concurrency allow, the oldest first. */
+    /** Start the calls that are due. */
     schedule(): void;
+    /**
+     * Say whether to put a call off, because those before it have blocked the event loop.
+     *
+     * Otherwise 16 handlers that block for 0.3 seconds each would outlast the pin. As microtasks, all
+     * calls would pass this check before the first handler blocks. So each call waits for an immediate
+     * of its own, before which Node runs all microtasks of the previous call.
+     */
+    needsBreak(): Promise<boolean>;
     #private;
 }
 import { Partition } from "./partition.mjs";
+import { Scheduler } from "./scheduler.mjs";
 import { LossWatch } from "./losses.mjs";
 import type { Options } from "./options.mjs";
 import type { WorkerState } from "./state.mjs";
 import { Group } from "./group.mjs";
+import { Policy } from "./policy.mjs";
 import type { NatsConnection } from "../session.mjs";

@@ -1,43 +1,31 @@
-/** @import { DeliveredChange } from "../change.mjs" */
-/** @import { Message } from "../delivery.mjs" */
-/** @import { Thrown } from "./calls.mjs" */
-/** An unacknowledged message that this replica holds. */
-export class Entry {
-    /**
-     * @param {Message} message
-     * @param {DeliveredChange} change
-     * @param {string} collection
-     * @param {number} receivedAtMs
-     * @param {number} batchLimit
-     */
-    constructor(message: Message, change: DeliveredChange, collection: string, receivedAtMs: number, batchLimit: number);
-    /**
-     * A change is `failed` until the replica has decided what follows.
-     *
-     * @type {"waiting" | "running" | "failed" | "done"}
-     */
-    state: "waiting" | "running" | "failed" | "done";
-    retryAtMs: number;
-    /** The failed attempts since the message was delivered. */
-    retries: number;
-    /** @type {Thrown | null} If set, the next step is to give up on the change. */
-    fatal: Thrown | null;
-    /** Whether the change may have killed a replica. */
-    isSuspect: boolean;
-    /** Whether `change` was passed to the handler, which may have modified it. */
-    isUsed: boolean;
-    message: Message;
-    seq: number;
-    change: DeliveredChange;
-    collection: string;
-    /** Changes with the same key stay in order. A *barrier*, such as a drop, has none. */
-    key: string;
-    receivedAtMs: number;
-    /** The largest batch that may contain the change. It halves with each failed batch. */
-    batchLimit: number;
-    /** How often the consumer has delivered the message, including this time. */
-    get deliveries(): number;
-}
+/**
+ * The end of the unbroken series of deliveries that followed a complete window.
+ *
+ * @typedef {object} Claim
+ * @property {number} consumerSeq
+ * @property {number} seq
+ * @property {string} pin
+ * @property {number} reportedAtMs When the replica last reported progress on the complete window.
+ * @property {boolean} [hasSurvivedGap]
+ */
+/**
+ * The consumer's state, and the circumstances of the request for it.
+ *
+ * @typedef {object} Reading
+ * @property {ConsumerState} state
+ * @property {number} missing The number of unacknowledged messages, minus that of the entries at
+ *   `askedAtMs`.
+ * @property {number} askedAtMs
+ * @property {number} reportedAtMs When the replica had last reported progress on all entries.
+ */
+/**
+ * What a replica has to do after comparing its window with the consumer.
+ *
+ * @typedef {object} Confirmation
+ * @property {Entry[]} disowned The entries that are no longer this replica's.
+ * @property {number[]} recalled The stream sequence numbers to reject, so that JetStream delivers
+ *   them again.
+ */
 /** The messages that one replica holds of one consumer, in stream order once it is complete. */
 export class Window {
     /**
@@ -50,31 +38,40 @@ export class Window {
     /** @type {Map<number, Entry>} */
     entries: Map<number, Entry>;
     sizeBytes: number;
-    /** @type {"collecting" | "complete" | "draining"} */
-    mode: "collecting" | "complete" | "draining";
+    /** @type {"collecting" | "complete" | "draining" | "reclaiming"} */
+    mode: "collecting" | "complete" | "draining" | "reclaiming";
     /** Whether the consumer may deliver several messages at once, to its pinned replica. */
     isPinned: boolean;
+    /** The id for the next pull. */
+    pin: string;
     /** The number of the last delivery to this replica. */
     consumerSeq: number;
     get size(): number;
+    list(): Entry[];
+    /** @param {Entry} entry */
+    receive(entry: Entry): void;
     /**
-     * @param {Entry} entry
-     * @param {number} pulledAtMs A time before the message's delivery.
-     */
-    receive(entry: Entry, pulledAtMs: number): void;
-    /**
-     * Apply the consumer's state, and return the entries that are no longer this replica's.
+     * Say whether to wait for late deliveries, and read again before calling `confirm`.
      *
-     * @param {number} consumerSeq
-     * @param {number} missing The number of unacknowledged messages minus that of the entries.
-     * @param {number} askedAtMs When the replica reported progress on the entries.
-     * @param {number} nowMs
+     * @param {Reading} reading
      */
-    confirm(consumerSeq: number, missing: number, askedAtMs: number, nowMs: number): Entry[];
+    lacksDeliveries({ state, missing }: Reading): boolean;
+    /**
+     * Apply the consumer's state, and renew the lease.
+     *
+     * @param {Reading} reading
+     * @param {number} nowMs
+     * @returns {Confirmation}
+     */
+    confirm(reading: Reading, nowMs: number): Confirmation;
     /** Suspend the lease until the next `confirm`, because a server may have restarted. */
     interrupt(): void;
     /** @param {number} nowMs */
     isLeased(nowMs: number): boolean;
+    /** @param {number} nowMs */
+    notePull(nowMs: number): void;
+    /** @param {number} nowMs */
+    mayStart(nowMs: number): boolean;
     /** @param {Entry} entry */
     holds(entry: Entry): boolean;
     /** @param {Entry} entry */
@@ -82,20 +79,70 @@ export class Window {
     /** Forget all entries, and return them. */
     clear(): Entry[];
     /**
-     * Return the oldest changes that one call of the handler may take now.
+     * Try to complete a draining window again, and say whether that has begun.
+     *
+     * @param {number} nowMs
+     */
+    reclaim(nowMs: number): boolean;
+    /** Yield the waiting changes that no earlier change holds up, regardless of any backoff. */
+    heads(): Generator<Entry, void, unknown>;
+    /**
+     * Return the oldest changes that one call of the handler may take, if `mayStart`.
      *
      * @param {number} nowMs
      * @returns {Entry[]}
      */
     nextBatch(nowMs: number): Entry[];
     /**
-     * Return the handled changes whose documents have no earlier change in the window.
+     * Return the handled changes to acknowledge at once, each document's in their order.
      *
      * @param {number} nowMs
      */
     nextAcknowledgements(nowMs: number): Entry[];
     #private;
 }
-import type { Thrown } from "./calls.mjs";
-import type { Message } from "../delivery.mjs";
-import type { DeliveredChange } from "../change.mjs";
+/**
+ * The end of the unbroken series of deliveries that followed a complete window.
+ */
+export type Claim = {
+    consumerSeq: number;
+    seq: number;
+    pin: string;
+    /**
+     * When the replica last reported progress on the complete window.
+     */
+    reportedAtMs: number;
+    hasSurvivedGap?: boolean | undefined;
+};
+/**
+ * The consumer's state, and the circumstances of the request for it.
+ */
+export type Reading = {
+    state: ConsumerState;
+    /**
+     * The number of unacknowledged messages, minus that of the entries at
+     * `askedAtMs`.
+     */
+    missing: number;
+    askedAtMs: number;
+    /**
+     * When the replica had last reported progress on all entries.
+     */
+    reportedAtMs: number;
+};
+/**
+ * What a replica has to do after comparing its window with the consumer.
+ */
+export type Confirmation = {
+    /**
+     * The entries that are no longer this replica's.
+     */
+    disowned: Entry[];
+    /**
+     * The stream sequence numbers to reject, so that JetStream delivers
+     * them again.
+     */
+    recalled: number[];
+};
+import type { Entry } from "./entry.mjs";
+import type { ConsumerState } from "./consumer.mjs";

@@ -1,0 +1,83 @@
+// A message in a replica's window, and what has been tried with it.
+
+/** @import { DeliveredChange } from "../change.mjs" */
+/** @import { Message } from "../delivery.mjs" */
+
+/** An unacknowledged message that this replica holds. */
+export class Entry {
+  /** Whether every partition receives the message. */
+  isShared = false;
+  /**
+   * A change is `failed` until the replica has decided what follows.
+   *
+   * @type {"waiting" | "running" | "failed" | "done"}
+   */
+  state = "waiting";
+  /** Whether `change` was passed to the handler, which may have modified it. */
+  wasStarted = false;
+  retryAtMs = 0;
+  /** The size to which failures have cut the change's batch; 0 if they haven't. */
+  splitSize = 0;
+  /** How often the change's batch has failed without being split. */
+  batchRetries = 0;
+  /** How often the change has failed alone, on any replica. */
+  failures = 0;
+  /** How many replicas have received the change, and neither answered nor handed it over. */
+  crashes = 0;
+  /**
+   * Whether the change may have killed a replica, or has done so while it ran alone.
+   *
+   * @type {"" | "suspect" | "culprit"}
+   */
+  suspicion = "";
+
+  /**
+   * @param {Message} message
+   * @param {DeliveredChange} change
+   * @param {string} collection
+   * @param {number} receivedAtMs
+   * @param {number} maxBatch
+   */
+  constructor(message, change, collection, receivedAtMs, maxBatch) {
+    /** The latest delivery of the message to this replica. */
+    this.message = message;
+    this.seq = message.seq;
+    this.change = change;
+    this.collection = collection;
+    /** Changes with the same key stay in order. A *barrier*, such as a drop, has none. */
+    this.key = change.key ? `${collection} ${change.key}` : "";
+    this.receivedAtMs = receivedAtMs;
+    /** How often the message had been delivered when it entered the window. */
+    this.earlierDeliveries = message.info.deliveryCount - 1;
+    /** The worker's batch size, or 1 for a change that always comes alone. */
+    this.maxBatch = this.key ? maxBatch : 1;
+  }
+
+  /** How often the consumer has delivered the message, including the latest time. */
+  get deliveries() {
+    return this.message.info.deliveryCount;
+  }
+
+  /** How many of `maxAttempts` are used. */
+  get attempts() {
+    return this.failures + this.crashes;
+  }
+
+  /** Whether the change has failed, alone or in a batch that was split. */
+  get hasFailed() {
+    return this.failures > 0 || this.splitSize > 0;
+  }
+
+  /** The largest batch that may contain the change. */
+  get batchLimit() {
+    return this.suspicion ? 1 : this.splitSize || this.maxBatch;
+  }
+
+  describe() {
+    const document = this.change.key ? `, document ${this.change.key}` : "";
+    return `${this.change.operation || "change"} in ${this.collection}${document}`;
+  }
+}
+
+/** @param {Iterable<Entry>} entries */
+export const inStreamOrder = (entries) => [...entries].sort((a, b) => a.seq - b.seq);

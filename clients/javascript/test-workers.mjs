@@ -1,0 +1,134 @@
+// Replay the decisions of the seeded worker model, whose steps generate/worker_model/core.py defines.
+import assert from "node:assert/strict";
+import { readFileSync } from "node:fs";
+import { Message } from "./src/delivery.mjs";
+import { Entry, inStreamOrder } from "./src/worker/entry.mjs";
+import { inherit, markSuspects, toNote } from "./src/worker/handover.mjs";
+import { Policy } from "./src/worker/policy.mjs";
+import { Scheduler } from "./src/worker/scheduler.mjs";
+import { Window } from "./src/worker/window.mjs";
+
+const toMs = (seconds) => seconds * 1000;
+const toSeqs = (entries) => entries.map((it) => it.seq);
+
+/** The pure parts of one replica, with a method for each step. Calls are numbered from 0. */
+class Core {
+  nowMs = 0;
+  calls = [];
+
+  constructor(settings) {
+    const { concurrency, max_attempts, ack_wait_s, retry_delay_s, batch_wait_s } = settings;
+    this.settings = settings;
+    this.window = new Window(toMs(ack_wait_s), { isKeyed: concurrency > 1 });
+    this.policy = new Policy(toMs(retry_delay_s), max_attempts);
+    this.scheduler = new Scheduler(this.policy, concurrency, toMs(batch_wait_s), toMs(ack_wait_s));
+  }
+
+  get state() {
+    const { window, nowMs } = this;
+    return [window.mode, window.pin, window.isLeased(nowMs), window.mayStart(nowMs)];
+  }
+
+  pull() {
+    this.window.notePull(this.nowMs);
+  }
+
+  receive([seq, consumerSeq, count, key, pin]) {
+    const message = new Message({
+      reply: `$JS.ACK.cs.w.${count}.${seq}.${consumerSeq}.0.0`,
+      headers: new Map(pin ? [["Nats-Pin-Id", pin]] : []),
+      data: new Uint8Array(1),
+    });
+    this.window.receive(new Entry(message, { key }, "users", this.nowMs, this.settings.batch_size));
+  }
+
+  confirm({ state, metadata, missing, asked, reported }) {
+    const { window, settings } = this;
+    const [consumerSeq, deliveredSeq, acknowledgedSeq, unacknowledged, pin] = state;
+    const isPinned = settings.window > 1;
+    const reading = {
+      state: { consumerSeq, deliveredSeq, acknowledgedSeq, unacknowledged, pin, isPinned },
+      missing,
+      askedAtMs: toMs(asked),
+      reportedAtMs: toMs(reported),
+    };
+    const lacks = window.lacksDeliveries(reading);
+    const wasCollecting = window.mode === "collecting";
+    const { disowned, recalled } = window.confirm(reading, this.nowMs);
+    if (wasCollecting) inherit(window, metadata);
+    if (wasCollecting && window.mode === "complete") {
+      this.policy.takeOver(window, this.nowMs);
+      const changesAtOnce = settings.concurrency * settings.batch_size;
+      markSuspects(window, metadata, settings.max_attempts, changesAtOnce);
+    }
+    return { lacks, disowned: toSeqs(inStreamOrder(disowned)), recalled };
+  }
+
+  interrupt() {
+    this.window.interrupt();
+  }
+
+  start() {
+    const calls = this.scheduler.start([this.window], this.nowMs);
+    this.calls.push(...calls);
+    const { wakeAtMs } = this.scheduler;
+    return [
+      calls.map(({ batch, role }) => [toSeqs(batch), role, batch[0].attempts, batch[0].suspicion]),
+      wakeAtMs < Infinity ? wakeAtMs / 1000 : null,
+    ];
+  }
+
+  succeed(number) {
+    this.policy.succeed(this.calls[number], [this.window], this.scheduler.running.size);
+    this.scheduler.end(this.calls[number]);
+  }
+
+  fail({ call: number, standby }) {
+    const { policy, nowMs } = this;
+    const call = this.calls[number];
+    policy.fail(call, nowMs);
+    const [entry, isAlone] = [call.batch[0], call.batch.length === 1];
+    const isLeaving = isAlone && standby && policy.mayBeBroken(entry, nowMs);
+    const givesUp = isAlone && policy.givesUp(entry, { isLeaving });
+    if (givesUp) entry.state = "done";
+    entry.suspicion = "";
+    this.scheduler.end(call);
+    return { rest_s: isLeaving ? policy.restMs(nowMs) / 1000 : 0, gives_up: givesUp };
+  }
+
+  acknowledge() {
+    return toSeqs(inStreamOrder(this.window.nextAcknowledgements(this.nowMs)));
+  }
+
+  remove(seqs) {
+    for (const seq of seqs) this.window.remove(this.window.entries.get(seq));
+  }
+
+  drain() {
+    this.window.mode = "draining";
+  }
+
+  reclaim() {
+    return this.window.reclaim(this.nowMs);
+  }
+
+  hand_over({ metadata, floor }) {
+    return toNote(this.window.clear(), metadata, floor);
+  }
+}
+
+/** The vectors round the time to wake to a millisecond. */
+const isSameTime = (a, b) => a !== null && b !== null && Math.abs(a - b) <= 0.001;
+
+const { workers } = JSON.parse(readFileSync(new URL("../vectors.json", import.meta.url)));
+assert.ok(workers.length);
+for (const { name, steps, ...settings } of workers) {
+  const core = new Core(settings);
+  for (const [index, [timeS, step, argument, answer, state]] of steps.entries()) {
+    const where = `${name}, step ${index}: ${step} at ${timeS} s`;
+    core.nowMs = toMs(timeS);
+    const found = core[step](argument) ?? null;
+    if (step === "start" && isSameTime(found[1], answer[1])) found[1] = answer[1];
+    assert.deepEqual({ where, answer: found, state: core.state }, { where, answer, state });
+  }
+}

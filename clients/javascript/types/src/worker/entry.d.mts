@@ -1,0 +1,62 @@
+/** @import { DeliveredChange } from "../change.mjs" */
+/** @import { Message } from "../delivery.mjs" */
+/** An unacknowledged message that this replica holds. */
+export class Entry {
+    /**
+     * @param {Message} message
+     * @param {DeliveredChange} change
+     * @param {string} collection
+     * @param {number} receivedAtMs
+     * @param {number} maxBatch
+     */
+    constructor(message: Message, change: DeliveredChange, collection: string, receivedAtMs: number, maxBatch: number);
+    /** Whether every partition receives the message. */
+    isShared: boolean;
+    /**
+     * A change is `failed` until the replica has decided what follows.
+     *
+     * @type {"waiting" | "running" | "failed" | "done"}
+     */
+    state: "waiting" | "running" | "failed" | "done";
+    /** Whether `change` was passed to the handler, which may have modified it. */
+    wasStarted: boolean;
+    retryAtMs: number;
+    /** The size to which failures have cut the change's batch; 0 if they haven't. */
+    splitSize: number;
+    /** How often the change's batch has failed without being split. */
+    batchRetries: number;
+    /** How often the change has failed alone, on any replica. */
+    failures: number;
+    /** How many replicas have received the change, and neither answered nor handed it over. */
+    crashes: number;
+    /**
+     * Whether the change may have killed a replica, or has done so while it ran alone.
+     *
+     * @type {"" | "suspect" | "culprit"}
+     */
+    suspicion: "" | "suspect" | "culprit";
+    /** The latest delivery of the message to this replica. */
+    message: Message;
+    seq: number;
+    change: DeliveredChange;
+    collection: string;
+    /** Changes with the same key stay in order. A *barrier*, such as a drop, has none. */
+    key: string;
+    receivedAtMs: number;
+    /** How often the message had been delivered when it entered the window. */
+    earlierDeliveries: number;
+    /** The worker's batch size, or 1 for a change that always comes alone. */
+    maxBatch: number;
+    /** How often the consumer has delivered the message, including the latest time. */
+    get deliveries(): number;
+    /** How many of `maxAttempts` are used. */
+    get attempts(): number;
+    /** Whether the change has failed, alone or in a batch that was split. */
+    get hasFailed(): boolean;
+    /** The largest batch that may contain the change. */
+    get batchLimit(): number;
+    describe(): string;
+}
+export function inStreamOrder(entries: Iterable<Entry>): Entry[];
+import type { Message } from "../delivery.mjs";
+import type { DeliveredChange } from "../change.mjs";

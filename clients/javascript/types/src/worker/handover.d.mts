@@ -1,0 +1,33 @@
+/**
+ * Give the entries of a window that is being collected their earlier attempts.
+ *
+ * @param {Window} window
+ * @param {Metadata} metadata
+ */
+export function inherit(window: Window, metadata: Metadata): void;
+/**
+ * Return the note for returning these entries, with what still applies of the previous one.
+ *
+ * @param {Entry[]} entries
+ * @param {Metadata} metadata
+ * @param {number} acknowledgedSeq
+ */
+export function toNote(entries: Entry[], metadata: Metadata, acknowledgedSeq: number): string;
+/**
+ * Examine a window that has just become complete, and return the number of suspects.
+ *
+ * @param {Window} window
+ * @param {Metadata} metadata
+ * @param {number} maxAttempts
+ * @param {number} changesAtOnce
+ */
+export function markSuspects(window: Window, metadata: Metadata, maxAttempts: number, changesAtOnce: number): number;
+/** @import { Entry } from "./entry.mjs" */
+/** @import { Window } from "./window.mjs" */
+/** @typedef {Record<string, string>} Metadata */
+export const HANDOVER_NOTE: "mnc.handover";
+export const SUSPECT_NOTE: "mnc.suspect";
+export function toSuspectNote({ seq, message }: Entry): string;
+export type Metadata = Record<string, string>;
+import type { Window } from "./window.mjs";
+import type { Entry } from "./entry.mjs";

@@ -1,0 +1,31 @@
+/** @import { Entry } from "./entry.mjs" */
+/** @import { Call, Policy } from "./policy.mjs" */
+/** @import { Window } from "./window.mjs" */
+/** The running calls of all partitions. */
+export class Scheduler {
+    /**
+     * @param {Policy} policy
+     * @param {number} concurrency
+     * @param {number} batchWaitMs
+     * @param {number} ackWaitMs
+     */
+    constructor(policy: Policy, concurrency: number, batchWaitMs: number, ackWaitMs: number);
+    /** @type {Set<Call>} */
+    running: Set<Call>;
+    /** When a batch or a trial that `start` has held back is due. */
+    wakeAtMs: number;
+    /**
+     * Return as many new calls as the order and the policy allow, the oldest first.
+     *
+     * @param {Window[]} windows
+     * @param {number} nowMs
+     * @returns {Call[]}
+     */
+    start(windows: Window[], nowMs: number): Call[];
+    /** @param {Call} call */
+    end(call: Call): void;
+    #private;
+}
+import type { Call } from "./policy.mjs";
+import type { Window } from "./window.mjs";
+import type { Policy } from "./policy.mjs";
