@@ -41,7 +41,7 @@ type Change struct {
 	Err error
 	// EventID is the message's id: unique in the stream, and the same for every delivery.
 	EventID string
-	// Attempt is 1 the first time, and one more for each retry and each redelivery.
+	// Attempt is 1 the first time, and one more for each retry and each redelivery, except a handover.
 	Attempt int
 	// PreviousDocument is the document before the change, if the message has the pre-image.
 	PreviousDocument json.RawMessage

@@ -8,6 +8,8 @@ import (
 	"context"
 	"log/slog"
 	"math"
+	"strconv"
+	"strings"
 	"sync"
 	"time"
 
@@ -47,6 +49,16 @@ func (m *message) Metadata() (*jetstream.MsgMetadata, error) {
 		Consumer:     m.metadata.Consumer,
 		Domain:       m.metadata.Domain,
 	}, nil
+}
+
+// replyFor returns the subject for answering another message of the same consumer.
+func (m *message) replyFor(seq, consumerSeq int64) string {
+	tokens, at := strings.Split(m.Reply(), "."), 4
+	if len(tokens) > 9 { // the longer form also has a domain and an account
+		at = 6
+	}
+	copy(tokens[at:], []string{"1", strconv.FormatInt(seq, 10), strconv.FormatInt(consumerSeq, 10)})
+	return strings.Join(tokens, ".")
 }
 
 // isTransient says whether the stream removes the message regardless of its limits, as it does markers.

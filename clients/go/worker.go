@@ -29,7 +29,9 @@ type Worker struct {
 	StartSequence uint64
 	// RetryDelay is the first backoff, by default a second. It doubles up to six times.
 	RetryDelay time.Duration
-	// After MaxAttempts, Run returns the handler's error, and the change stays. 0 is unlimited.
+	// MaxAttempts limits the attempts at a change, on all replicas together; 0 is unlimited. A failed
+	// batch and a graceful handover are not attempts. After the last attempt, Run returns the
+	// handler's error, and the change stays.
 	MaxAttempts int
 	// OnGiveUp is called after MaxAttempts instead. If it returns nil, the change is skipped.
 	OnGiveUp func(context.Context, Change, error) error

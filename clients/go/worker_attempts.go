@@ -1,13 +1,8 @@
-// Calls the handler for a partition's changes, and decides what follows a failure.
-//
-// A change that kills the process leaves nothing but its delivery count, and all other changes in the
-// window have the same count. So a suspect runs alone, and the consumer's metadata names it
-// meanwhile. A replica that finds this note knows the culprit.
+// Calls the handler for a partition's changes, and carries out the policy if a call fails.
 
 package mnc
 
 import (
-	"cmp"
 	"context"
 	"fmt"
 	"slices"
@@ -15,49 +10,25 @@ import (
 )
 
 const (
-	suspectNote = "mnc.suspect"
-	// How long a failure waits for another running call to show that the handler works.
-	proofWait = 5 * time.Second
+	// A call that takes longer isn't worth waiting for.
+	slowCall   = 5 * time.Second
+	settlePoll = 20 * time.Millisecond
 )
 
-// call is one attempt at a change or a batch.
-type call struct {
-	batch       []*entry
-	beganAt     time.Time
-	isAtBarrier bool // whether it waits for other partitions, and therefore takes up none of the concurrency
-	isReported  bool
-}
-
-type failure struct {
-	entry            *entry
-	err              error
-	history          *failureHistory
-	beganAt, endedAt time.Time
-}
-
-// attempts has the running and the failed calls of one partition.
+// attempts has the running calls of one partition.
 type attempts struct {
 	*replica
 	number int
 	wake   func()
 
-	window              *window
-	health              health
-	active              []*call
-	undecided           []failure
-	endedAt, restsUntil time.Time
+	window    *window
+	standbys  *standbys
+	active    []*call // the oldest first
+	endedAt   time.Time
+	failedSeq int64 // the last change that has failed here, and therefore doesn't kill the process
 }
 
-func newAttempts(r *replica, number int, w *window, wake func()) *attempts {
-	return &attempts{replica: r, number: number, window: w, wake: wake, health: health{failures: map[int64]*failureHistory{}}}
-}
-
-func (a *attempts) start(batch []*entry) {
-	for _, e := range batch {
-		e.state = entryRunning
-	}
-	isShared := len(a.partitions) > 1 && covers(a.group.partitions.drops(), batch[0].Subject())
-	c := &call{batch: batch, beganAt: time.Now(), isAtBarrier: isShared}
+func (a *attempts) start(c *call) {
 	a.active = append(a.active, c)
 	a.calls.Go(func() {
 		a.mu.Lock()
@@ -66,11 +37,7 @@ func (a *attempts) start(batch []*entry) {
 			a.window.mode = windowDraining
 			a.guard(err)
 		}
-		for _, e := range batch {
-			if e.state == entryRunning {
-				e.state = entryWaiting
-			}
-		}
+		a.scheduler.end(c)
 		a.active = slices.DeleteFunc(a.active, func(each *call) bool { return each == c })
 		a.endedAt = time.Now()
 		a.wake()
@@ -90,21 +57,18 @@ func (a *attempts) run(c *call) (err error) {
 			return err
 		}
 	}
-	switch first := c.batch[0]; {
-	case !a.owns(first):
-	case first.isSuspect:
-		return a.trySuspect(c, changes)
-	case first.fatalErr != nil:
-		a.giveUp(first, changes[0])
-	default:
-		if err := a.try(c, changes); err != nil {
-			a.recordFailure(c, err)
-		}
+	first, change := c.batch[0], changes[0]
+	var failure error
+	if first.isSuspected() {
+		failure, err = a.trySuspect(c, changes)
+	} else {
+		failure = a.try(c, changes)
 	}
-	return nil
+	if failure != nil && err == nil {
+		a.settle(first, change, failure)
+	}
+	return err
 }
-
-func (a *attempts) owns(e *entry) bool { return e.isHeld && a.window.isLeased(time.Now()) }
 
 // passBarrier says whether this partition is to handle the event now.
 func (a *attempts) passBarrier(c *call) (hasTurn bool, err error) {
@@ -133,7 +97,7 @@ func (a *attempts) passBarrier(c *call) (hasTurn bool, err error) {
 // prepare returns the change for the handler.
 func (a *attempts) prepare(e *entry) (_ Change, err error) {
 	m, change := e.message, e.change
-	if e.isUsed || m.header("Mnc-Payload") != "" {
+	if e.wasStarted || m.header("Mnc-Payload") != "" {
 		a.unlocked(func() { change, err = decodeMessage(a.running, a.options.JetStream, m) })
 	}
 	if change.Err != nil && !a.options.AcceptUnreadable {
@@ -145,13 +109,16 @@ func (a *attempts) prepare(e *entry) (_ Change, err error) {
 			change.Action, change.Err = Unreadable, noDocument(m)
 		}
 	}
-	change.Attempt, e.isUsed = e.deliveries()+e.retries, true
+	change.Attempt, e.wasStarted = e.attempts()+1, true
 	return change, err
 }
 
 // try calls the handler, and returns its error if that is down to a single change.
 func (a *attempts) try(c *call, changes []Change) (err error) {
 	o, first := a.options, c.batch[0]
+	if !a.mayStart(first) {
+		return nil
+	}
 	if index := slices.IndexFunc(changes, func(c Change) bool { return c.Err != nil }); index >= 0 && !o.AcceptUnreadable {
 		err = fmt.Errorf("%w; AcceptUnreadable would pass it to the handler", changes[index].Err)
 	} else {
@@ -159,74 +126,116 @@ func (a *attempts) try(c *call, changes []Change) (err error) {
 			err = callWithin(a.lasting, o.Timeout, func(ctx context.Context) error { return o.handler(ctx, changes) })
 		})
 	}
-	switch {
-	case err == nil:
-		a.health.succeed()
+	if err == nil {
+		a.policy.succeed(c, a.windows, len(a.scheduler.running))
 		o.State.failures.Store(0)
-		for _, e := range c.batch {
-			e.state = entryDone
+		return nil
+	}
+	now, step := time.Now(), "splits"
+	a.policy.fail(c, now)
+	if first.retryAt.After(now) {
+		step = "retries"
+		time.AfterFunc(first.retryAt.Sub(now), a.scheduleAlarm.ring)
+	}
+	if len(c.batch) > 1 {
+		warnf("the worker %s %s a failed batch of %d: %v", o.Name, step, len(c.batch), err)
+		return nil
+	}
+	o.State.failures.Add(1)
+	a.failedSeq = first.seq
+	warnf("attempt %d of the worker %s at message %d failed (%s): %v", first.attempts(), o.Name, first.seq, first.describe(), err)
+	return err
+}
+
+// mayStart checks again, because a barrier, a large payload or a note may have taken long.
+func (a *attempts) mayStart(e *entry) bool {
+	if !a.window.isPinned { // a replica that stops still handles the message of its last pull
+		return a.owns(e)
+	}
+	return e.isHeld && a.window.mayStart(time.Now())
+}
+
+func (a *attempts) owns(e *entry) bool { return e.isHeld && a.window.isLeased(time.Now()) }
+
+// settle retries a change that has failed alone, here or on another replica, or gives up on it.
+func (a *attempts) settle(e *entry, change Change, failure error) {
+	isLeaving := a.shouldLeave(e)
+	if !e.isHeld {
+		return
+	}
+	delay := max(time.Until(e.retryAt), 0)
+	if isLeaving {
+		a.rest(delay)
+	}
+	if a.policy.givesUp(e, isLeaving) {
+		if unedited, err := a.prepare(e); err == nil { // a shutdown may keep a large payload from being fetched
+			unedited.Attempt = change.Attempt
+			change = unedited
 		}
-	case len(c.batch) > 1:
-		warnf("the worker %s splits a failed batch of %d: %v", o.Name, len(c.batch), err)
-		for _, e := range c.batch {
-			e.batchLimit = (len(c.batch) + 1) / 2
+		a.giveUp(e, change, failure)
+		return
+	}
+	// JetStream counts an expired message as acknowledged, so nobody else would notice.
+	if time.Since(e.stored())+delay+time.Second >= a.group.stream().maxAge() {
+		a.fail(workLost(fmt.Sprintf("message %d expires before its next attempt", e.seq)))
+	}
+	if !a.window.isPinned {
+		a.window.mode = windowDraining // any replica may make the next attempt
+	}
+}
+
+// shouldLeave first waits for the other running calls, which may show that this replica works.
+func (a *attempts) shouldLeave(e *entry) bool {
+	calls := filtered(a.scheduler.running, func(c *call) bool { return !c.isAtBarrier })
+	isUndecided := func(c *call) bool {
+		return c.batch[0].isRunning() && time.Since(c.beganAt) < slowCall && slices.Contains(a.scheduler.running, c)
+	}
+	for a.policy.mayBeBroken(e, time.Now()) && a.standbys.areWaiting() {
+		if !slices.ContainsFunc(calls, isUndecided) || !a.pause(settlePoll) {
+			return a.policy.mayBeBroken(e, time.Now())
 		}
-	default:
-		warnf("attempt %d of the worker %s at message %d failed (%s): %v",
-			first.deliveries()+first.retries, o.Name, first.seq, first.describe(), err)
-		return err
 	}
-	return nil
+	return false
 }
 
-func (a *attempts) recordFailure(c *call, err error) {
-	e := c.batch[0]
-	a.options.State.failures.Add(1)
-	f := failure{e, err, a.health.fail(e.message), c.beganAt, time.Now()}
-	e.state, e.batchLimit, e.retryAt = entryFailed, 1, f.endedAt.Add(a.options.backoff(a.countIn(f)))
-	if a.health.blamesChange(f.history) {
-		a.decide(f, 0)
-	} else {
-		a.undecided = append(a.undecided, f)
+// rest leaves the changes to the standbys. delay is the failed change's backoff.
+func (a *attempts) rest(delay time.Duration) {
+	a.window.mode = windowDraining
+	if a.standbys.haveTurn() {
+		return
 	}
+	rest := a.policy.rest(time.Now())
+	if !a.window.isPinned { // JetStream holds the change back for that long
+		rest += delay
+	}
+	a.standbys.giveTurn(rest)
+	warnf("this replica of the worker %s has no recent success, and leaves the changes to the others for %.0f s",
+		a.options.Name, rest.Seconds())
 }
 
-// countIn counts attempts. It ignores the deliveries of a pinned consumer, which each handover of
-// the window raises.
-func (a *attempts) countIn(f failure) int {
-	if a.window.isPinned {
-		return f.history.count
-	}
-	return f.entry.deliveries()
-}
-
-// needsStandbys says whether a failure awaits the next observe.
-func (a *attempts) needsStandbys(now time.Time) bool {
-	if len(a.undecided) == 0 {
-		return false
-	}
-	f, isIdle := a.undecided[0], len(a.active) == 0 && len(a.window.nextBatch(now)) == 0
-	return isIdle || now.Sub(f.endedAt) >= proofWait || a.health.blamesChange(f.history)
-}
-
-// observe decides on the failures, and drops failing changes that the consumer no longer has.
-func (a *attempts) observe(state *consumerState) {
-	now := time.Now()
-	if state.waitingPulls > 0 {
-		a.health.peerSeenAt = now
-	}
-	for a.needsStandbys(now) {
-		a.decide(a.undecided[0], state.waitingPulls)
-		a.undecided = slices.Delete(a.undecided, 0, 1)
-	}
-	a.health.forget(state.acknowledgedSeq)
-	var gone []*entry
-	for _, e := range a.window.entries {
-		if e.seq <= state.acknowledgedSeq && a.isStuck(e) {
-			gone = append(gone, e)
-			warnf("message %d of the worker %s was skipped by an operator or removed from the stream (%s)",
-				e.seq, a.options.Name, e.describe())
+func (a *attempts) giveUp(e *entry, change Change, err error) {
+	for !a.owns(e) {
+		if !e.isHeld || !a.pause(settlePoll) {
+			return
 		}
+	}
+	if onGiveUp := a.options.OnGiveUp; onGiveUp != nil {
+		a.unlocked(func() { err = <-callSafely(func() error { return onGiveUp(a.lasting, change, err) }) })
+	}
+	if err == nil {
+		e.state = entryDone
+		return
+	}
+	e.retryAt, a.window.mode = time.Now().Add(a.policy.backoff(e.attempts())), windowDraining
+	a.fail(err)
+}
+
+// dropSkipped drops the stuck changes that the consumer no longer has.
+func (a *attempts) dropSkipped(state *consumerState) {
+	gone := filtered(a.window.entries, func(e *entry) bool { return state.hasPassed(e) && a.isStuck(e) })
+	for _, e := range gone {
+		warnf("message %d of the worker %s was skipped by an operator or removed from the stream (%s)",
+			e.seq, a.options.Name, e.describe())
 	}
 	if len(gone) > 0 { // each check needs a consumer, and a purge can remove a whole window
 		a.window.remove(gone...)
@@ -236,124 +245,62 @@ func (a *attempts) observe(state *consumerState) {
 
 func (a *attempts) isStuck(e *entry) bool {
 	isAtBarrier := slices.ContainsFunc(a.active, func(c *call) bool { return c.isAtBarrier && c.batch[0] == e })
-	return isAtBarrier || (e.retries > 0 && e.state == entryWaiting)
-}
-
-// decide passes the change on to another replica, gives up on it, or retries it.
-func (a *attempts) decide(f failure, standbys int) {
-	e, now := f.entry, time.Now()
-	if !e.isHeld || a.window.mode == windowDraining {
-		return
-	}
-	e.state = entryWaiting
-	isLast := a.options.MaxAttempts > 0 && a.countIn(f) >= a.options.MaxAttempts
-	if a.health.passOn(f.history, standbys) {
-		a.rest(f, now)
-	} else if isLast && a.health.mayGiveUp(f.history, e.message, now) {
-		if a.options.OnGiveUp != nil {
-			e.fatalErr, e.retryAt = f.err, time.Time{}
-			return
-		}
-		a.fail(f.err)
-	}
-	e.retries++
-	// JetStream counts an expired message as acknowledged, so nobody else would notice.
-	delay := max(e.retryAt.Sub(now), 0)
-	if now.Sub(e.stored())+delay+time.Second >= a.group.stream().maxAge() {
-		a.fail(workLost(fmt.Sprintf("message %d expires before its next attempt", e.seq)))
-	}
-	if a.window.isPinned {
-		time.AfterFunc(delay, a.scheduleAlarm.ring)
-	} else {
-		a.window.mode = windowDraining // any replica may make the next attempt
-	}
-}
-
-func (a *attempts) rest(f failure, now time.Time) {
-	if a.window.isPinned || (a.health.rests > 0 && f.entry.deliveries() == 1) {
-		f.entry.retryAt = now // the others needn't wait for a replica that keeps failing
-	}
-	rest := a.health.beginRest(f.endedAt.Sub(f.beganAt))
-	a.window.mode, a.restsUntil = windowDraining, f.entry.retryAt.Add(rest)
-	warnf("this replica of the worker %s has no recent success, and leaves the changes to the others for %.0f s",
-		a.options.Name, rest.Seconds())
-}
-
-func (a *attempts) giveUp(e *entry, change Change) {
-	err := e.fatalErr
-	if onGiveUp := a.options.OnGiveUp; onGiveUp != nil {
-		a.unlocked(func() { err = <-callSafely(func() error { return onGiveUp(a.lasting, change, err) }) })
-	}
-	if err == nil {
-		e.state = entryDone
-		return
-	}
-	e.retryAt, a.window.mode = time.Now().Add(a.options.backoff(change.Attempt)), windowDraining
-	a.fail(err)
+	return isAtBarrier || (e.failures > 0 && e.isWaiting())
 }
 
 // findSuspects examines a window that has just become complete.
 func (a *attempts) findSuspects(state *consumerState) {
-	if a.options.MaxAttempts == 0 {
+	count := markSuspects(a.window, state.config.Metadata, a.options.MaxAttempts, a.options.changesAtOnce())
+	if count == 0 {
 		return
 	}
-	for _, e := range a.window.entries {
-		if e.note() == state.config.Metadata[suspectNote] {
-			e.isSuspect, e.batchLimit, e.fatalErr = true, 1, e.killError()
-			return
-		}
-	}
-	least, room := max(a.options.MaxAttempts, 2), a.options.changesAtOnce()
-	if state.isPinned() { // an ordinary deploy delivers the whole window a second time
-		least = max(least, 3)
-	}
-	for _, e := range a.window.entries {
-		if room > 0 && e.state == entryWaiting && e.deliveries() >= least && a.health.failures[e.seq] == nil {
-			e.isSuspect, e.batchLimit = true, 1
-			room--
-		}
+	if a.window.isPinned {
+		warnf("replicas of the worker %s have died repeatedly with the same changes: %d of these now run alone, "+
+			"to find the one that kills the process", a.options.Name, count)
+	} else if harmless := a.window.bySeq[a.failedSeq]; harmless != nil {
+		harmless.suspicion = unsuspected
 	}
 }
 
-func (a *attempts) trySuspect(c *call, changes []Change) error {
-	e := c.batch[0]
-	if e.fatalErr == nil {
-		isPermitted, err := a.noteSuspect(e.note())
-		if err != nil {
-			return err
-		}
-		// Without the permission for notes, only the deliveries of a lone change are evidence.
-		isOver := e.deliveries() > a.options.MaxAttempts && !a.window.isPinned
-		if !isPermitted && isOver && a.options.OnGiveUp != nil {
-			e.fatalErr = e.killError()
+// trySuspect returns the handler's error as failure, and that of NATS as err.
+func (a *attempts) trySuspect(c *call, changes []Change) (failure, err error) {
+	e, isPermitted := c.batch[0], true
+	if e.suspicion == suspect {
+		if isPermitted, err = a.noteSuspect(toSuspectNote(e)); err != nil {
+			return nil, err
 		}
 	}
-	var handlerErr error
-	switch {
-	case !a.owns(e):
-	case e.fatalErr != nil:
-		logErrorf("the worker %s gives up: %v", a.options.Name, e.fatalErr)
-		a.giveUp(e, changes[0])
-	default:
-		handlerErr = a.try(c, changes)
+	if !isPermitted { // without notes, only the deliveries of a lone change are evidence
+		for _, each := range a.window.entries {
+			each.suspicion = unsuspected
+		}
+		if e.attempts() >= a.options.MaxAttempts && !a.window.isPinned && a.options.OnGiveUp != nil {
+			e.suspicion = culprit
+		}
 	}
-	_, err := a.noteSuspect("")
-	e.isSuspect = e.state == entryRunning && handlerErr == nil // then it hasn't run yet
-	if handlerErr != nil {
-		a.recordFailure(c, handlerErr)
+	if e.suspicion == culprit {
+		death := fmt.Errorf("the process died or froze during the last attempt at message %d (%s)", e.seq, e.describe())
+		logErrorf("the worker %s gives up: %v", a.options.Name, death)
+		a.giveUp(e, changes[0], death)
+	} else {
+		failure = a.try(c, changes)
 	}
-	return err
+	_, err = a.noteSuspect("")
+	if !e.isRunning() { // otherwise the lease was suspended
+		e.suspicion = unsuspected
+	}
+	return failure, err
 }
 
 // noteSuspect returns false if the user may not leave notes. A shutdown doesn't wait for an outage.
 func (a *attempts) noteSuspect(text string) (isPermitted bool, err error) {
 	ctx, cancel := context.WithCancel(a.lasting)
 	defer cancel()
-	release := context.AfterFunc(a.running, func() { time.AfterFunc(proofWait, cancel) })
+	release := context.AfterFunc(a.running, func() { time.AfterFunc(slowCall, cancel) })
 	defer release()
 	a.unlocked(func() {
 		err = a.group.retry(ctx, func(ctx context.Context, api *api) (err error) {
-			isPermitted, err = a.group.consumers[a.number].note(ctx, api, suspectNote, text)
+			isPermitted, err = a.group.consumers[a.number].note(ctx, api, suspectNote, func(*consumerState) string { return text })
 			return err
 		})
 	})
@@ -363,37 +310,32 @@ func (a *attempts) noteSuspect(text string) (isPermitted bool, err error) {
 	return isPermitted, err
 }
 
-// isSlow says whether draining the window would take more than a moment.
-func (a *attempts) isSlow() bool {
-	return slices.ContainsFunc(a.active, func(c *call) bool { return time.Since(c.beganAt) > proofWait })
+// slowCalls returns the calls that have been running for that long, the oldest first.
+func (a *attempts) slowCalls(longerThan time.Duration) []*call {
+	beganBefore := time.Now().Add(-longerThan)
+	return filtered(a.active, func(c *call) bool { return c.beganAt.Before(beganBefore) })
 }
+
+func (a *attempts) hasSlowCall() bool { return len(a.slowCalls(slowCall)) > 0 }
 
 func (a *attempts) warnIfSlow() {
-	for _, c := range a.active {
-		took := time.Since(c.beganAt)
-		if took <= a.group.ackWait || c.isReported || c.isAtBarrier {
-			continue
-		}
-		c.isReported = true
-		changes := c.batch[0].describe()
-		if len(c.batch) > 1 {
-			changes += fmt.Sprintf(", and %d more", len(c.batch)-1)
-		}
-		warnf("the handler of the worker %s has been running for %.0f s at message %d (%s): Timeout can limit that",
-			a.options.Name, took.Seconds(), c.batch[0].seq, changes)
+	for _, c := range a.slowCalls(a.group.ackWait) {
+		a.warnOnce(c, "")
+	}
+	if slow := a.slowCalls(slowCall); len(slow) > 0 && a.window.isPinned && a.window.mode != windowComplete {
+		a.warnOnce(slow[0], ", and all other documents wait for this call")
 	}
 }
 
-func (e *entry) describe() string {
-	text := cmp.Or(e.change.Operation, "change") + " in " + e.collection
-	if e.change.Key != "" {
-		text += ", document " + e.change.Key
+func (a *attempts) warnOnce(c *call, effect string) {
+	if c.isAtBarrier || slices.Contains(c.warnings, effect) {
+		return
 	}
-	return text
-}
-
-func (e *entry) note() string { return fmt.Sprint(e.seq, e.stored().UnixNano()) }
-
-func (e *entry) killError() error {
-	return fmt.Errorf("the process died or froze during the last attempt at message %d (%s)", e.seq, e.describe())
+	c.warnings = append(c.warnings, effect)
+	changes := c.batch[0].describe()
+	if len(c.batch) > 1 {
+		changes += fmt.Sprintf(", and %d more", len(c.batch)-1)
+	}
+	warnf("the handler of the worker %s has been running for %.0f s at message %d (%s)%s: Timeout can limit that",
+		a.options.Name, time.Since(c.beganAt).Seconds(), c.batch[0].seq, changes, effect)
 }

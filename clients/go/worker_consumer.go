@@ -17,7 +17,11 @@ import (
 	"github.com/nats-io/nats.go/jetstream"
 )
 
-const priorityGroup = "mnc"
+const (
+	priorityGroup = "mnc"
+	// A replica loses its pin after this time without a pull.
+	pinTimeout = 3 * time.Second
+)
 
 // configFields is a consumer's configuration, or a part of it. With a struct, an update would drop
 // the fields that only a newer server knows.
@@ -25,7 +29,7 @@ type configFields map[string]any
 
 var (
 	withPin = configFields{
-		"priority_policy": "pinned_client", "priority_groups": []string{priorityGroup}, "priority_timeout": 3 * time.Second,
+		"priority_policy": "pinned_client", "priority_groups": []string{priorityGroup}, "priority_timeout": pinTimeout,
 	}
 	withoutPin = configFields{"priority_policy": nil, "priority_groups": nil, "priority_timeout": nil}
 )
@@ -38,6 +42,7 @@ type consumerState struct {
 	acknowledgedSeq              int64 // no message up to this one is unacknowledged
 	undelivered                  int64
 	unacknowledged, waitingPulls int
+	pin                          string // the id of the pinned replica's pulls; empty if no replica is pinned
 }
 
 func (s *consumerState) UnmarshalJSON(data []byte) error {
@@ -49,6 +54,9 @@ func (s *consumerState) UnmarshalJSON(data []byte) error {
 		acknowledgedSeq: int64(info.AckFloor.Stream), undelivered: int64(info.NumPending),
 		unacknowledged: info.NumAckPending, waitingPulls: info.NumWaiting,
 	}
+	if len(info.PriorityGroups) > 0 {
+		s.pin = info.PriorityGroups[0].PinnedClientID
+	}
 	if s.unacknowledged == 0 {
 		s.acknowledgedSeq = s.deliveredSeq
 	}
@@ -58,6 +66,9 @@ func (s *consumerState) UnmarshalJSON(data []byte) error {
 func (s *consumerState) isPinned() bool {
 	return slices.Equal(s.config.PriorityGroups, []string{priorityGroup})
 }
+
+// hasPassed says whether the consumer's ack floor has reached an entry.
+func (s *consumerState) hasPassed(e *entry) bool { return e.seq <= s.acknowledgedSeq }
 
 // stepTowards returns the next edit on the way to this window, or nil. Only a pinned consumer may
 // have a window of more than one.
@@ -121,12 +132,12 @@ func (d *durable) update(ctx context.Context, a *api, edit func(*consumerState) 
 }
 
 // note leaves a note for later replicas in the metadata. It returns false without the permission.
-func (d *durable) note(ctx context.Context, a *api, name, text string) (bool, error) {
+func (d *durable) note(ctx context.Context, a *api, name string, compose func(*consumerState) string) (bool, error) {
 	if d.rejectsNotes.Load() {
 		return false, nil
 	}
 	err := d.update(ctx, a, func(state *consumerState) configFields {
-		metadata := state.config.Metadata
+		metadata, text := state.config.Metadata, compose(state)
 		if metadata == nil || metadata[name] == text { // without metadata, the consumer isn't a worker's
 			return nil
 		}

@@ -14,10 +14,7 @@ import (
 	"github.com/nats-io/nats.go/jetstream"
 )
 
-const (
-	minWindow, maxWindow = 1000, 10_000
-	maxDoublings         = 6
-)
+const minWindow, maxWindow = 1000, 10_000
 
 var (
 	workerName          = regexp.MustCompile(`^[\w-]{1,200}$`)
@@ -80,8 +77,4 @@ func (o *workerOptions) defaultWindow() int {
 		return 1
 	}
 	return max(min(4*o.changesAtOnce(), maxWindow), minWindow, o.changesAtOnce())
-}
-
-func (o *workerOptions) backoff(attempts int) time.Duration {
-	return o.RetryDelay << min(max(attempts-1, 0), maxDoublings)
 }

@@ -1,7 +1,8 @@
 // Fills one partition's window from its consumer, keeps the lease, and acknowledges.
 //
 // One goroutine pulls and reads the consumer's state in turn, so that no delivery is in flight while
-// the two are compared. A second goroutine sends the acknowledgements.
+// the two are compared. A second goroutine sends the acknowledgements, and that of the inbox adds the
+// deliveries to the window.
 
 package mnc
 
@@ -24,10 +25,9 @@ const (
 
 	maxWindowBytes = 64 << 20
 	// A consumer counts as deleted once it is missing so often in a row: a restart can hide it.
-	maxAbsences = 8
-	// Time for a late delivery, or for another replica that is between two pulls.
-	secondLook      = 100 * time.Millisecond
-	farewellTimeout = 8 * time.Second
+	maxAbsences         = 8
+	handoverNoteTimeout = 2 * time.Second
+	farewellTimeout     = 8 * time.Second
 )
 
 // partition is one replica's side of one consumer.
@@ -36,14 +36,17 @@ type partition struct {
 	consumer                *durable
 	renewInterval, pullWait time.Duration
 	pullAlarm, ackAlarm     alarm
+	answering               sync.WaitGroup // the goroutines that acknowledge and recall
 
 	window                        *window
 	attempts                      *attempts
 	progress                      *progress
 	state                         *consumerState
-	pin                           string
+	standbys                      *standbys
+	lastDelivery                  *message
 	pulledAt, renewedAt, syncedAt time.Time
-	isCutOff                      bool
+	isCutOff, wasInterrupted      bool
+	isRecalling                   bool // whether recallDuringPull is at work
 	absences                      int
 	returnedSeq                   int64 // the oldest of the messages that were last returned to JetStream
 	// Started changes whose lease has ended, so that a direct redelivery isn't repeated.
@@ -55,9 +58,10 @@ func newPartition(r *replica, number int, state *consumerState, progress *progre
 	p := &partition{
 		replica: r, consumer: r.group.consumers[number], state: state, progress: progress,
 		renewInterval: renewInterval, pullWait: min(pullWait, renewInterval), pullAlarm: newAlarm(), ackAlarm: newAlarm(),
-		window: newWindow(r.group.ackWait, r.options.Concurrency > 1),
+		window: newWindow(r.group.ackWait, r.options.Concurrency > 1), wasInterrupted: true,
 	}
-	p.attempts = newAttempts(r, number, p.window, p.wake)
+	p.standbys = &standbys{replica: r, consumer: p.consumer}
+	p.attempts = &attempts{replica: r, number: number, wake: p.wake, window: p.window, standbys: p.standbys}
 	return p
 }
 
@@ -70,32 +74,46 @@ func (p *partition) wake() {
 
 // run returns after the replica has stopped, and this partition's changes are settled.
 func (p *partition) run() {
+	var in *inbox
+	var err error
+	if p.unlocked(func() { in, err = openInbox(p.options.JetStream.Conn(), p.receiveAll) }); err != nil {
+		p.fail(err)
+		return
+	}
 	ctx, cancel := context.WithCancel(p.lasting)
-	var acknowledging sync.WaitGroup
-	acknowledging.Go(func() {
+	p.answering.Go(func() {
 		// It outlasts the last pull, which may still bring a message.
-		p.locked(func() { p.guard(p.repeat(ctx, p.acknowledge, func() bool { return ctx.Err() != nil })) })
+		p.locked(func() { p.guard(p.repeat(ctx, in, p.acknowledge, func() bool { return ctx.Err() != nil })) })
 	})
-	err := p.repeat(ctx, p.step, p.isFinished)
-	p.window.mode = windowDraining
+	err = p.repeat(ctx, in, p.step, p.isFinished)
+	p.window.interrupt() // for good, so that not even a late delivery is started
 	p.guard(err)
 	cancel()
-	p.unlocked(acknowledging.Wait)
+	p.unlocked(func() {
+		p.answering.Wait()
+		in.close()
+	})
 	if err == nil {
 		p.unlocked(p.leaveNote)
 	}
 }
 
-type stepFunc func(context.Context, *inbox) error
+type stepFunc func(context.Context, *sender) error
 
 // repeat takes steps, through outages, until isDone.
-func (p *partition) repeat(ctx context.Context, step stepFunc, isDone func() bool) error {
+func (p *partition) repeat(ctx context.Context, in *inbox, step stepFunc, isDone func() bool) error {
 	for a := p.group.newAPI(); !isDone(); {
-		err := p.repeatUntilError(ctx, a, step, isDone)
+		var s *sender
+		p.unlocked(func() { s = in.newSender(a) })
+		var err error
+		for err == nil && !isDone() {
+			err = step(ctx, s)
+		}
 		if err == nil || isDone() {
 			return nil
 		}
-		p.window.isInterrupted, p.isCutOff = true, p.isCutOff || a.isCutOff()
+		p.window.interrupt()
+		p.wasInterrupted, p.isCutOff = true, p.isCutOff || a.isCutOff()
 		p.pullAlarm.ring()
 		p.updatePhase()
 		pause := ctx
@@ -109,31 +127,23 @@ func (p *partition) repeat(ctx context.Context, step stepFunc, isDone func() boo
 	return nil
 }
 
-func (p *partition) repeatUntilError(ctx context.Context, a *api, step stepFunc, isDone func() bool) (err error) {
-	var in *inbox
-	if p.unlocked(func() { in, err = openInbox(a, p.receiveAll) }); err != nil {
-		return err
-	}
-	defer p.unlocked(in.close)
-	for !isDone() {
-		if err := step(ctx, in); err != nil {
-			return err
-		}
-	}
-	return nil
-}
-
 func (p *partition) isFinished() bool {
 	if !p.isStopping() || len(p.attempts.active) > 0 {
 		return false
 	}
-	return p.window.isEmpty() || min(time.Since(p.attempts.endedAt), time.Since(p.pulledAt)) > p.group.ackWait
+	isEmpty := p.window.isEmpty() && !p.mayGetLateDeliveries()
+	return isEmpty || time.Since(latest(p.attempts.endedAt, p.pulledAt)) > p.group.ackWait
 }
 
-func (p *partition) step(ctx context.Context, in *inbox) error {
+// mayGetLateDeliveries allows for a cluster, in which a pull can end before its messages arrive.
+func (p *partition) mayGetLateDeliveries() bool {
+	return p.window.pin != "" && p.pulledAt.After(p.syncedAt) && !p.wasInterrupted
+}
+
+func (p *partition) step(ctx context.Context, s *sender) (err error) {
 	defer p.attempts.warnIfSlow()
 	if p.needsSync(time.Now()) {
-		if err := p.sync(ctx, in); err != nil {
+		if err := p.sync(ctx, s); err != nil {
 			return err
 		}
 	}
@@ -143,64 +153,77 @@ func (p *partition) step(ctx context.Context, in *inbox) error {
 	}
 	switch {
 	case p.window.mode == windowDraining && !p.window.isEmpty():
-		return p.drain(ctx, in)
+		err = p.drain(ctx, s)
 	case p.wantsMessages():
-		return p.pull(ctx, in)
+		err = p.pull(ctx, s)
 	case !p.isFinished():
-		p.nap(ctx, in)
+		p.nap(ctx)
+	}
+	if err != nil {
+		return err
+	}
+	return p.reportSlowCall(s)
+}
+
+// reportSlowCall doesn't wait for the next renewal, because a new leader dates a message by its
+// publication unless it has had a progress report.
+func (p *partition) reportSlowCall(s *sender) error {
+	if slow := p.attempts.slowCalls(p.pullWait / 2); len(slow) > 0 {
+		if first := slow[0].batch[0]; first.isHeld && first.receivedAt.After(p.renewedAt) {
+			return p.reportProgress(s, first)
+		}
 	}
 	return nil
 }
 
-func (p *partition) nap(ctx context.Context, in *inbox) {
-	p.unlocked(func() {
-		p.pullAlarm.wait(ctx, p.pullWait)
-		in.collect()
-	})
+func (p *partition) nap(ctx context.Context) {
+	p.unlocked(func() { p.pullAlarm.wait(ctx, p.pullWait) })
 }
 
 func (p *partition) wantsMessages() bool {
 	if !p.window.isEmpty() {
 		return p.window.isPinned
 	}
-	isResting := time.Now().Before(p.attempts.restsUntil)
 	isBusy := len(p.attempts.active) > 0 || len(p.progress.doubts) > 0
-	return !isResting && !isBusy && !p.isStopping()
+	return !p.standbys.haveTurn() && !isBusy && !p.isStopping()
 }
 
 // pull waits up to a second. A shutdown awaits the pull, so that no message is stranded.
-func (p *partition) pull(ctx context.Context, in *inbox) (err error) {
+func (p *partition) pull(ctx context.Context, s *sender) (err error) {
 	w, config := p.window, &p.state.config
-	request := pullRequest{Batch: 1, Expires: p.pullWait, Group: priorityGroup, Pin: p.pin}
-	if p.pin != "" {
+	request := pullRequest{Batch: 1, Expires: p.pullWait, Group: priorityGroup, Pin: w.pin}
+	if w.pin != "" {
 		wanted := config.MaxAckPending
-		if w.mode != windowComplete {
+		if w.mode == windowCollecting {
 			wanted = p.state.unacknowledged - len(w.entries)
 		}
 		request.Batch = min(max(wanted, 1), cmp.Or(config.MaxRequestBatch, pullMessages), pullMessages)
-		request.MaxBytes = 2 * int(in.conn.MaxPayload())
-	} else if w.isEmpty() {
-		request.Expires = pullWait
+		request.MaxBytes = 2 * int(s.conn.MaxPayload())
 	}
 	// There can be more entries than MaxAckPending if the stream has removed some.
 	isFull := w.mode == windowComplete && (w.sizeBytes >= maxWindowBytes || len(w.entries) > 2*config.MaxAckPending)
 	if isFull {
 		request.MaxBytes = 1 // that only keeps the pin
 	}
-	p.pulledAt = time.Now()
+	p.pulledAt, p.standbys.isPulling = time.Now(), true
+	w.notePull(p.pulledAt)
 	var status nats.Header
-	if p.unlocked(func() { status, err = in.pull(ctx, p.consumer.name, request) }); err != nil {
+	p.unlocked(func() { status, err = s.pull(ctx, p.consumer.name, request) })
+	p.standbys.isPulling = false
+	if err != nil {
+		p.standbys.abandonedUntil = time.Now().Add(p.pullWait)
 		return err
 	}
 	switch code, text := status.Get("Status"), status.Get("Description"); {
-	case code == "423" || (code == "400" && p.pin != ""):
-		p.pin = ""
+	case code == "423" || (code == "400" && w.pin != ""):
+		w.pin = ""
+		w.interrupt() // the consumer may have a new leader
 	case status != nil && code != "408" && !strings.Contains(text, "Exceeds MaxBytes") && !strings.Contains(text, "Completed"):
 		return cmp.Or(unavailable(text), errNoConsumer)
 	case isFull && code == "409":
-		p.nap(ctx, in)
+		p.nap(ctx)
 	}
-	in.api.endOutage()
+	s.api.endOutage()
 	return nil
 }
 
@@ -219,11 +242,13 @@ func (p *partition) receiveAll(messages []*message) {
 }
 
 func (p *partition) toEntry(m *message) *entry {
-	e, selection := &entry{message: m, receivedAt: time.Now(), batchLimit: 1}, p.options.selection
+	selection, partitions := p.options.selection, p.group.partitions
+	e := &entry{message: m, earlierDeliveries: m.deliveries() - 1, maxBatch: 1}
+	e.isShared = partitions.count > 1 && covers(partitions.drops(), m.Subject())
 	if m.header("Mnc-Payload") != "" { // fetched for one call at a time, to bound the memory
 		e.change = identified(m, m.Data(), nil)
 	} else if e.change = decodeEvent(m, m.Data()); e.change.Key != "" {
-		e.batchLimit = p.options.BatchSize
+		e.maxBatch = p.options.BatchSize
 	}
 	if m.header("Nats-Marker-Reason") == "" {
 		e.collection = selection.collectionOf(&e.change)
@@ -250,56 +275,49 @@ func (p *partition) receive(e *entry) {
 	default:
 		p.progress.deliver(e.message, link{})
 	}
-	if earlier := p.disowned[e.seq]; earlier != nil {
-		delete(p.disowned, e.seq)
-		if earlier.state == entryDone && earlier.stored().Equal(e.stored()) && e.deliveries() == earlier.deliveries()+1 {
-			e.state = entryDone
-		}
+	// Dated under the mutex, so that every later progress report includes the entry.
+	e.receivedAt, p.lastDelivery = time.Now(), e.message
+	w.receive(e)
+	if p.standbys.haveTurn() && w.isPinned { // a late delivery must not end the rest
+		w.mode = windowDraining
 	}
-	if w.isEmpty() {
-		p.renewedAt = p.pulledAt
-		if w.consumerSeq >= 0 && e.consumerSeq() > w.consumerSeq+1 {
-			p.attempts.health.peerSeenAt = e.receivedAt
-		}
+	if !p.standbys.isPulling {
+		p.pullAlarm.ring()
 	}
-	p.pin = e.pin()
-	w.receive(e, p.pulledAt)
 	if e.state == entryDone {
 		p.ackAlarm.ring()
 	}
 }
 
 func (p *partition) needsSync(now time.Time) bool {
-	interval := p.group.interval()
-	if hasPinsToShare := p.pin != "" && len(p.partitions) > 1; hasPinsToShare {
-		interval = p.renewInterval
-	}
-	if p.window.isInterrupted || now.Sub(p.syncedAt) >= interval {
+	w := p.window
+	switch {
+	case p.needsRenewal(now), !w.isEmpty() && w.mode == windowCollecting:
 		return true
+	case p.isStopping(), !w.isEmpty() && w.mode == windowDraining:
+		return p.mayGetLateDeliveries()
 	}
-	isDue := now.Sub(p.renewedAt) >= p.renewInterval || p.attempts.needsStandbys(now)
-	return !p.window.isEmpty() && (isDue || p.window.mode == windowCollecting)
+	hasLostPin := w.isPinned && w.pin == ""
+	return !w.isEmpty() && (hasLostPin || !w.mayStart(now))
+}
+
+func (p *partition) needsRenewal(now time.Time) bool {
+	isDue := now.Sub(p.renewedAt) >= min(p.renewInterval, p.group.interval())
+	return isDue || p.wasInterrupted || !p.window.isLeased(now)
 }
 
 // sync compares the window with the consumer, and renews the lease.
-func (p *partition) sync(ctx context.Context, in *inbox) error {
+func (p *partition) sync(ctx context.Context, s *sender) error {
 	w, known := p.window, p.group.description.Load()
-	if time.Since(p.renewedAt) >= p.renewInterval || w.isInterrupted {
-		if err := p.reportProgress(in); err != nil {
+	if p.needsRenewal(time.Now()) {
+		p.renewedAt = time.Now()
+		if err := p.reportProgress(s, w.entries...); err != nil {
 			return err
 		}
 	}
-	askedAt := p.renewedAt
-	state, missing, err := p.read(ctx, in)
+	reading, err := p.readAfterLateDeliveries(ctx, s)
 	if err != nil {
 		return err
-	}
-	isSurprising := !w.isEmpty() && state.consumerSeq != w.consumerSeq
-	if isSurprising || (p.attempts.needsStandbys(time.Now()) && state.waitingPulls == 0) {
-		p.unlocked(func() { time.Sleep(secondLook) })
-		if state, missing, err = p.read(ctx, in); err != nil {
-			return err
-		}
 	}
 	var eventSeq int64
 	if len(p.partitions) == 1 {
@@ -307,16 +325,16 @@ func (p *partition) sync(ctx context.Context, in *inbox) error {
 			eventSeq = max(eventSeq, each.link.previous)
 		}
 	}
-	p.state, p.syncedAt, w.isPinned = state, time.Now(), state.isPinned()
-	p.progress.observe(state, known.stream.State.LastSeq, eventSeq, w.isInterrupted)
-	wasCollecting := w.mode == windowCollecting
-	p.disown(w.confirm(state.consumerSeq, missing, askedAt, p.syncedAt))
-	if wasCollecting && w.mode == windowComplete {
-		p.attempts.findSuspects(state)
+	p.state, p.syncedAt = reading.consumerState, time.Now()
+	p.progress.observe(p.state, known.stream.State.LastSeq, eventSeq, p.wasInterrupted)
+	p.wasInterrupted = false
+	if recalled := p.confirm(reading); w.mode == windowReclaiming {
+		p.recallDuringPull(ctx, s, recalled)
+	} else if err := p.recall(ctx, s, recalled); err != nil {
+		return err
 	}
-	p.attempts.observe(state)
-	p.sharePins(state)
-	in.api.endOutage()
+	p.sharePins()
+	s.api.endOutage()
 	p.isCutOff = false
 	p.updatePhase()
 	p.scheduleAlarm.ring()
@@ -324,26 +342,57 @@ func (p *partition) sync(ctx context.Context, in *inbox) error {
 	return nil
 }
 
-func (p *partition) reportProgress(in *inbox) (err error) {
-	p.renewedAt = time.Now()
-	var reports []outgoing
-	for _, e := range p.window.entries {
-		if p.renewedAt.Sub(e.receivedAt) >= p.renewInterval/2 || !p.window.isLeased(p.renewedAt) {
-			reports = append(reports, outgoing{e.Reply(), inProgress})
-		}
+// confirm applies the consumer's state, and returns the sequence numbers to recall.
+func (p *partition) confirm(reading *consumerReading) []int64 {
+	w, state := p.window, reading.consumerState
+	wasCollecting := w.mode == windowCollecting
+	disowned, recalled := w.confirm(reading, p.syncedAt)
+	p.disown(disowned)
+	if wasCollecting {
+		inherit(w, state.config.Metadata)
 	}
-	p.unlocked(func() { err = in.publish(reports, "") })
+	if wasCollecting && w.mode == windowComplete {
+		p.skipHandled()
+		p.policy.takeOver(w, p.syncedAt)
+		p.attempts.findSuspects(state)
+	}
+	p.attempts.dropSkipped(state)
+	p.standbys.observe(state)
+	return recalled
+}
+
+func (p *partition) reportProgress(s *sender, entries ...*entry) (err error) {
+	reports := make([]outgoing, len(entries))
+	for index, e := range entries {
+		reports[index] = outgoing{e.Reply(), inProgress}
+	}
+	p.unlocked(func() { err = s.publish(reports, "") })
 	return err
 }
 
-// read returns the consumer's state, and how many of its messages the window lacks.
-func (p *partition) read(ctx context.Context, in *inbox) (state *consumerState, missing int, err error) {
+func (p *partition) readAfterLateDeliveries(ctx context.Context, s *sender) (*consumerReading, error) {
+	reading, err := p.read(ctx, s)
+	pauses := []time.Duration{p.pullWait / 10}
+	if err == nil && reading.pin == p.window.pin {
+		pauses = append(pauses, p.pullWait*4/10)
+	}
+	for _, pause := range pauses {
+		if err == nil && p.window.lacksDeliveries(reading) {
+			p.unlocked(func() { time.Sleep(pause) })
+			reading, err = p.read(ctx, s)
+		}
+	}
+	return reading, err
+}
+
+func (p *partition) read(ctx context.Context, s *sender) (_ *consumerReading, err error) {
 	for {
-		held, consumerSeq := len(p.window.entries), p.window.consumerSeq
+		held, consumerSeq, askedAt := len(p.window.entries), p.window.consumerSeq, time.Now()
+		var state *consumerState
 		p.unlocked(func() {
-			if err = in.checkConnection(); err == nil {
-				state, err = p.consumer.read(ctx, in.api)
-				in.collect()
+			if err = s.checkConnection(); err == nil {
+				state, err = p.consumer.read(ctx, s.api)
+				s.flush()
 			}
 		})
 		if hasCode(err, jetstream.JSErrCodeConsumerNotFound) {
@@ -352,11 +401,11 @@ func (p *partition) read(ctx context.Context, in *inbox) (state *consumerState, 
 			}
 		}
 		if err != nil {
-			return nil, 0, err
+			return nil, err
 		}
 		p.absences = 0
 		if consumerSeq == p.window.consumerSeq { // in a cluster, deliveries can be late
-			return state, state.unacknowledged - held, nil
+			return &consumerReading{state, state.unacknowledged - held, askedAt, p.renewedAt}, nil
 		}
 	}
 }
@@ -374,49 +423,141 @@ func (p *partition) disown(entries []*entry) {
 		"stalled for longer than the consumer's ack_wait", started[0].seq, p.options.Name)
 }
 
-// sharePins leaves this partition to a standby if this replica has more than its share.
-func (p *partition) sharePins(state *consumerState) {
-	pins, share := 0, (len(p.partitions)+state.waitingPulls)/(state.waitingPulls+1)
-	for _, each := range p.partitions {
-		if each.pin != "" {
-			pins++
+// skipHandled finds the disowned changes that were handled here, and have come straight back. It needs
+// a complete window: once a change is repeated, the document's later changes must be repeated too.
+func (p *partition) skipHandled() {
+	repeated := map[string]bool{}
+	for _, e := range p.window.entries {
+		earlier := p.disowned[e.seq]
+		isHandled := earlier != nil && earlier.state == entryDone &&
+			earlier.stored().Equal(e.stored()) && e.earlierDeliveries == earlier.deliveries()
+		if isHandled && !repeated[e.key] {
+			e.state = entryDone
+		} else {
+			repeated[e.key] = true
 		}
 	}
-	if p.pin != "" && pins > share && p.window.mode == windowComplete && !p.attempts.isSlow() {
-		p.pin, p.window.mode, p.attempts.restsUntil = "", windowDraining, time.Now().Add(minRest)
+	p.disowned = nil
+}
+
+// sharePins leaves this partition to a standby if this replica has more than its share.
+func (p *partition) sharePins() {
+	w, others := p.window, max(p.state.waitingPulls-p.standbys.ownPulls(), 0)
+	share := (len(p.partitions) + others) / (others + 1)
+	pinned := filtered(p.windows, func(each *window) bool { return each.pin != "" })
+	if w.pin != "" && len(pinned) > share && w.mode == windowComplete && !p.attempts.hasSlowCall() {
+		w.pin, w.mode = "", windowDraining
+		p.standbys.giveTurn(minRest)
 	}
 }
 
-func (p *partition) acknowledge(ctx context.Context, in *inbox) error {
+func (p *partition) acknowledge(ctx context.Context, s *sender) error {
 	entries := p.window.nextAcknowledgements(time.Now())
 	if len(entries) == 0 {
 		p.unlocked(func() { p.ackAlarm.wait(ctx, quietInterval) })
 		return nil
 	}
-	entries = entries[:min(len(entries), pullMessages)] // the rest needs another look at the lease
-	if err := p.answer(ctx, in, entries, func(*entry) string { return ack }); err != nil {
+	entries = entries[:min(len(entries), maxAnswers)] // the rest needs another look at the lease
+	if err := p.answer(ctx, s, entries, func(*entry) string { return ack }); err != nil {
 		return err
 	}
-	in.api.endOutage()
+	s.api.endOutage()
 	p.window.remove(entries...)
 	p.pullAlarm.ring()
 	p.scheduleAlarm.ring()
 	return nil
 }
 
+// recall rejects messages that this replica hasn't received. JetStream ignores other numbers.
+func (p *partition) recall(ctx context.Context, s *sender, seqs []int64) (err error) {
+	model, consumerSeq := p.lastDelivery, p.state.consumerSeq
+	for chunk := range slices.Chunk(seqs, maxAnswers) {
+		if err != nil || model == nil || !p.window.isLeased(time.Now()) {
+			break
+		}
+		p.unlocked(func() {
+			answers := make([]outgoing, len(chunk))
+			for index, seq := range chunk {
+				answers[index] = outgoing{model.replyFor(seq, consumerSeq), nak}
+			}
+			err = s.answer(ctx, answers)
+		})
+	}
+	return err
+}
+
+// recallDuringPull recalls twice, in the background: JetStream serves pulls in turn, and the other
+// replica's comes first.
+func (p *partition) recallDuringPull(ctx context.Context, s *sender, seqs []int64) {
+	if len(seqs) == 0 || p.isRecalling {
+		return
+	}
+	p.isRecalling, s = true, s.fork(p.group.newAPI())
+	p.answering.Go(func() {
+		p.mu.Lock()
+		defer p.mu.Unlock()
+		for range 2 {
+			if p.pause(p.pullWait/4) && p.window.mode == windowReclaiming {
+				_ = p.recall(ctx, s, seqs) // the next comparison tries again
+			}
+		}
+		p.isRecalling = false
+	})
+}
+
 // drain returns the remaining messages, once the handled ones are acknowledged.
-func (p *partition) drain(ctx context.Context, in *inbox) error {
+func (p *partition) drain(ctx context.Context, s *sender) error {
 	w, now := p.window, time.Now()
-	if len(p.attempts.active) > 0 || len(w.nextAcknowledgements(now)) > 0 || !w.isLeased(now) {
-		p.ackAlarm.ring()
-		p.nap(ctx, in)
+	isLeaving := p.isStopping() || p.standbys.haveTurn()
+	if !isLeaving && p.attempts.hasSlowCall() && w.reclaim(now) {
 		return nil
 	}
-	p.returnedSeq = w.entries[0].seq
-	if index := slices.IndexFunc(w.entries, func(e *entry) bool { return e.state != entryDone }); index >= 0 && w.isPinned {
-		p.losses.checkReturned(w.entries[index].message)
+	if len(p.attempts.active) > 0 || len(w.nextAcknowledgements(now)) > 0 {
+		p.ackAlarm.ring()
+		p.nap(ctx)
+		return nil
 	}
-	return p.answer(ctx, in, w.clear(), func(e *entry) string {
+	if !w.isLeased(now) {
+		return nil // the next step renews the lease
+	}
+	// Without a pin, the redelivery of a failed change is what counts its attempt.
+	if w.isPinned || !slices.ContainsFunc(w.entries, func(e *entry) bool { return !e.retryAt.IsZero() }) {
+		p.unlocked(p.noteHandover)
+	}
+	if !w.isLeased(time.Now()) {
+		if err := p.sync(ctx, s); err != nil {
+			return err
+		}
+	}
+	if w.isEmpty() || w.mode != windowDraining || !w.isLeased(time.Now()) {
+		return nil
+	}
+	return p.returnMessages(ctx, s)
+}
+
+// noteHandover is called without the mutex. It doesn't wait long, and ignores errors: without the note,
+// the handover only counts as an attempt.
+func (p *partition) noteHandover() {
+	ctx, cancel := context.WithTimeout(p.lasting, handoverNoteTimeout)
+	defer cancel()
+	_ = p.group.retry(ctx, func(ctx context.Context, a *api) error {
+		_, err := p.consumer.note(ctx, a, handoverNote, func(state *consumerState) string {
+			p.mu.Lock()
+			defer p.mu.Unlock()
+			return toHandoverNote(p.window.entries, state.config.Metadata, state.acknowledgedSeq)
+		})
+		return err
+	})
+}
+
+func (p *partition) returnMessages(ctx context.Context, s *sender) error {
+	w, now := p.window, time.Now()
+	entries := w.clear()
+	p.returnedSeq = entries[0].seq
+	if index := slices.IndexFunc(entries, func(e *entry) bool { return e.state != entryDone }); index >= 0 && w.isPinned {
+		p.losses.checkReturned(entries[index].message)
+	}
+	return p.answer(ctx, s, entries, func(e *entry) string {
 		// With a pin, a delay would keep the next replica's window from getting complete.
 		if e.retryAt.After(now) && !w.isPinned {
 			return fmt.Sprintf(`%s {"delay":%d}`, nak, e.retryAt.Sub(now))
@@ -425,12 +566,12 @@ func (p *partition) drain(ctx context.Context, in *inbox) error {
 	})
 }
 
-func (p *partition) answer(ctx context.Context, in *inbox, entries []*entry, body func(*entry) string) (err error) {
+func (p *partition) answer(ctx context.Context, s *sender, entries []*entry, body func(*entry) string) (err error) {
 	answers := make([]outgoing, len(entries))
 	for index, e := range entries {
 		answers[index] = outgoing{e.Reply(), body(e)}
 	}
-	p.unlocked(func() { err = in.answer(ctx, answers) })
+	p.unlocked(func() { err = s.answer(ctx, answers) })
 	return err
 }
 
@@ -460,5 +601,5 @@ func (p *partition) leaveNote() {
 		}
 		text = p.progress.note(unhandledSeq)
 	})
-	_, _ = p.consumer.note(ctx, a, progressNote, text)
+	_, _ = p.consumer.note(ctx, a, progressNote, func(*consumerState) string { return text })
 }

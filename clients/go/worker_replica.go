@@ -1,8 +1,9 @@
 // Runs one replica of a worker, and shares its concurrency among the partitions.
 //
-// One mutex guards all partitions, with their windows, attempts and progress. The methods of these
-// types expect it to be held. They release it only inside unlocked, which surrounds every request,
-// pause and call of the user's code. So whatever was checked before unlocked may be outdated after it.
+// One mutex guards the policy, the scheduler and all partitions, with their windows, attempts, standbys
+// and progress. The methods of these types expect it to be held. They release it only inside unlocked,
+// which surrounds every request, pause and call of the user's code.
+// So whatever was checked before unlocked may be outdated after it.
 
 package mnc
 
@@ -25,17 +26,20 @@ type replica struct {
 	err     error
 
 	scheduleAlarm, doubtAlarm alarm
+	scheduleTimer             *time.Timer // rings scheduleAlarm when a call that was held back is due
 	calls                     sync.WaitGroup
 
 	mu         sync.Mutex
 	partitions []*partition // the slice itself never changes
-	batchDueAt time.Time    // when a timer next rings scheduleAlarm for an incomplete batch
+	windows    []*window    // those of the partitions
+	policy     *policy
+	scheduler  *scheduler
 }
 
 func runReplica(ctx context.Context, options *workerOptions) error {
 	r := &replica{
 		options: options, group: newGroup(options), lasting: context.WithoutCancel(ctx),
-		scheduleAlarm: newAlarm(), doubtAlarm: newAlarm(),
+		scheduleAlarm: newAlarm(), doubtAlarm: newAlarm(), policy: newPolicy(options.RetryDelay, options.MaxAttempts),
 	}
 	r.losses = &lossWatch{replica: r, reported: map[string]int64{}}
 	r.running, r.stop = context.WithCancel(ctx)
@@ -55,13 +59,21 @@ func (r *replica) join() error {
 	r.options.State.enter(WorkerRunning, nil)
 	states, err := r.group.join(r.running)
 	for number, state := range states {
-		r.partitions = append(r.partitions, newPartition(r, number, state, newProgress(state, states, r.group.floorSeq)))
+		p := newPartition(r, number, state, newProgress(state, states, r.group.floorSeq))
+		r.partitions, r.windows = append(r.partitions, p), append(r.windows, p.window)
 	}
+	concurrency := r.options.Concurrency
+	if concurrency == 1 {
+		concurrency = len(states)
+	}
+	r.scheduler = &scheduler{policy: r.policy, concurrency: concurrency, batchWait: r.options.BatchWait, ackWait: r.group.ackWait}
 	return err
 }
 
 // serve schedules calls until all goroutines have ended.
 func (r *replica) serve() {
+	r.scheduleTimer = time.AfterFunc(0, r.scheduleAlarm.ring)
+	defer r.scheduleTimer.Stop()
 	var jobs sync.WaitGroup
 	for _, p := range r.partitions {
 		jobs.Go(func() { r.locked(p.run) })
@@ -98,6 +110,12 @@ func (r *replica) unlocked(action func()) {
 	action()
 }
 
+// pause releases the mutex for a while. It returns false as soon as the shutdown has begun.
+func (r *replica) pause(duration time.Duration) (isOver bool) {
+	r.unlocked(func() { isOver = sleep(r.running, duration) == nil })
+	return isOver
+}
+
 func (r *replica) isStopping() bool { return r.running.Err() != nil }
 
 // guard fails for any error but that of the shutdown.
@@ -126,80 +144,22 @@ func (r *replica) updatePhase() {
 	r.options.State.enter(phase, nil)
 }
 
-// schedule starts as many calls as the windows and the concurrency allow, the oldest first.
+// schedule starts the calls that are due.
 func (r *replica) schedule() {
-	now, free := time.Now(), r.options.Concurrency
-	if free == 1 {
-		free = len(r.partitions)
-	}
-	var hasRecentCall, hasSuspect bool
+	var windows []*window
 	for _, p := range r.partitions {
 		if len(p.progress.doubts) > 0 {
 			r.doubtAlarm.ring()
-		}
-		for _, c := range p.attempts.active {
-			if c.isAtBarrier {
-				continue
-			}
-			free--
-			// A call that has survived for longer is not what kills the process.
-			if now.Sub(c.beganAt) < r.group.ackWait {
-				hasRecentCall, hasSuspect = true, hasSuspect || c.batch[0].isSuspect
-			}
+		} else if !p.window.isPinned || !r.isStopping() {
+			windows = append(windows, p.window)
 		}
 	}
-	if free <= 0 || hasSuspect {
-		return
+	for _, c := range r.scheduler.start(windows, time.Now()) {
+		r.partitions[slices.Index(r.windows, c.window)].attempts.start(c)
 	}
-	ready := make([][]*entry, len(r.partitions))
-	for number, p := range r.partitions {
-		ready[number] = r.dueBatch(p, now)
+	if r.scheduler.wakeAt.Before(never) {
+		r.scheduleTimer.Reset(time.Until(r.scheduler.wakeAt))
 	}
-	for range free {
-		number := indexOfOldest(ready)
-		if number < 0 {
-			return
-		}
-		p, batch := r.partitions[number], ready[number]
-		if batch[0].isSuspect {
-			if !hasRecentCall {
-				p.attempts.start(batch)
-			}
-			return
-		}
-		p.attempts.start(batch)
-		ready[number], hasRecentCall = r.dueBatch(p, now), true
-	}
-}
-
-// indexOfOldest returns -1 if all batches are empty.
-func indexOfOldest(batches [][]*entry) int {
-	oldest := -1
-	for index, batch := range batches {
-		if len(batch) > 0 && (oldest < 0 || batch[0].seq < batches[oldest][0].seq) {
-			oldest = index
-		}
-	}
-	return oldest
-}
-
-func (r *replica) dueBatch(p *partition, now time.Time) []*entry {
-	if len(p.progress.doubts) > 0 || (r.isStopping() && p.window.isPinned) {
-		return nil
-	}
-	batch := p.window.nextBatch(now)
-	if len(batch) == 0 || len(batch) >= batch[0].batchLimit || !p.window.isPinned {
-		return batch
-	}
-	dueAt := batch[0].receivedAt.Add(r.options.BatchWait)
-	if !dueAt.After(now) {
-		return batch
-	}
-	if !r.batchDueAt.After(now) || dueAt.Before(r.batchDueAt) {
-		r.batchDueAt = dueAt
-		time.AfterFunc(dueAt.Sub(now), r.scheduleAlarm.ring)
-	}
-	return nil
 }
 
 // alarm wakes one goroutine. A ring is remembered until the next wait, and needs no lock.

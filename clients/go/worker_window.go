@@ -4,51 +4,57 @@
 //
 //  1. A replica starts handlers only if its window is complete: it holds all unacknowledged messages.
 //  2. It starts and acknowledges them only during its lease, in which JetStream redelivers nothing.
-//  3. A change is started, unless both are in one batch, and acknowledged only after the consumer has
-//     confirmed the acknowledgement of the document's previous change.
+//     A new leader breaks that promise, so a replica whose pin may have lapsed starts nothing either.
+//  3. A change is started, unless both are in one batch, only after the consumer has confirmed the
+//     acknowledgement of the document's previous change. A document's newest handled change is
+//     acknowledged last, so that a redelivery always ends with it.
 //  4. Once a delivery has gone elsewhere, the window drains: its running handlers finish, and the
 //     other messages go back to JetStream.
+//
+// A replica has a claim for as long as it can prove that no other window has been complete since its
+// own. No other replica can be running a handler then, so two shortcuts are safe. The replica recalls
+// the deliveries that it has missed, which would otherwise take AckWait to come again. And if a slow
+// call keeps the window from draining, it reclaims the pin and the other messages.
 
 package mnc
 
 import (
-	"cmp"
 	"slices"
 	"time"
 )
 
-type entryState int
+// The sequence numbers of missed deliveries are unknown, so a recall names all candidates.
+const maxRecalled = 50_000
 
-const (
-	entryWaiting entryState = iota
-	entryRunning
-	entryFailed // until the replica has decided what follows
-	entryDone
-)
+// never is later than any real time, just as the zero time is earlier.
+var never = time.Unix(1<<40, 0)
 
-// entry is an unacknowledged message that this replica holds.
-type entry struct {
-	*message   // the latest delivery
-	change     Change
-	collection string // empty unless the worker has selected it
-	key        string // changes with the same key stay in order; a barrier, such as a drop, has none
-	receivedAt time.Time
-	batchLimit int // the largest batch that may contain the change; it halves with each failed batch
-	state      entryState
-	isHeld     bool // whether the entry is still in its window
-	isUsed     bool // whether a handler has had the change, and may have modified it
-	isSuspect  bool // whether the change may have killed a replica
-	retryAt    time.Time
-	retries    int   // the failed attempts since the message was delivered
-	fatalErr   error // if set, the next step is to give up on the change
+func earliest(times ...time.Time) time.Time { return slices.MinFunc(times, time.Time.Compare) }
+func latest(times ...time.Time) time.Time   { return slices.MaxFunc(times, time.Time.Compare) }
+
+// claim is the end of the unbroken series of deliveries that followed a complete window.
+type claim struct {
+	consumerSeq, seq int64
+	pin              string
+	reportedAt       time.Time // when the replica last reported progress on the complete window
+	hasSurvivedGap   bool
 }
 
-type windowMode int
+// consumerReading is the consumer's state, and the circumstances of the request for it.
+type consumerReading struct {
+	*consumerState
+	missing    int // the number of unacknowledged messages, minus that of the entries at askedAt
+	askedAt    time.Time
+	reportedAt time.Time // when the replica had last reported progress on all entries
+}
+
+type windowMode string
 
 const (
-	windowCollecting windowMode = iota
-	windowComplete
-	windowDraining
+	windowCollecting windowMode = "collecting"
+	windowComplete   windowMode = "complete"
+	windowDraining   windowMode = "draining"
+	windowReclaiming windowMode = "reclaiming"
 )
 
 // window has the messages that one replica holds of one consumer.
@@ -56,107 +62,266 @@ type window struct {
 	lease   time.Duration
 	isKeyed bool // if false, all changes stay in order, whatever their documents
 
-	entries     []*entry // in stream order
-	sizeBytes   int
-	mode        windowMode
-	isPinned    bool  // whether the consumer may deliver several messages at once, to its pinned replica
-	consumerSeq int64 // the number of the last delivery to this replica, or -1
-	hasGap      bool  // whether a delivery has gone elsewhere since the window was last empty
-	highestSeq  int64
-	leasedUntil time.Time
-	// Suspends the lease until the next confirm, because a server may have restarted.
-	isInterrupted bool
+	entries   []*entry // in stream order once the window is complete
+	bySeq     map[int64]*entry
+	sizeBytes int
+	mode      windowMode
+
+	isPinned  bool   // whether the consumer may deliver several messages at once, to its pinned replica
+	pin       string // the id for the next pull
+	sharedPin string // the id that was reclaimed from another replica, which may still be using it
+
+	consumerSeq     int64 // the number of the last delivery to this replica, or -1
+	hasGap          bool  // whether a delivery has gone elsewhere since the window was last empty or complete
+	highestSeq      int64
+	redeliveriesDue int // how many redelivered messages a collecting window must end up with; 0 if unknown
+	claim           *claim
+
+	readings                 [2]*consumerReading // the newest first
+	leasedUntil, pinnedUntil time.Time
+	isInterrupted            bool
 }
 
 func newWindow(ackWait time.Duration, isKeyed bool) *window {
-	return &window{lease: ackWait / 2, isKeyed: isKeyed, consumerSeq: -1, isInterrupted: true}
+	return &window{lease: ackWait / 2, isKeyed: isKeyed, bySeq: map[int64]*entry{}, mode: windowCollecting, consumerSeq: -1}
 }
 
 func (w *window) isEmpty() bool { return len(w.entries) == 0 }
 
-// receive adds a message. pulledAt is a time before its delivery.
-func (w *window) receive(e *entry, pulledAt time.Time) {
-	index, isKnown := slices.BinarySearchFunc(w.entries, e.seq, func(held *entry, seq int64) int {
-		return cmp.Compare(held.seq, seq)
-	})
-	isNext, isOlder := e.consumerSeq() == w.consumerSeq+1, e.seq <= w.highestSeq && !isKnown
-	w.isPinned = e.pin() != ""
+func (w *window) receive(e *entry) {
+	held := w.bySeq[e.seq]
+	isNext, isOlder := e.consumerSeq() == w.consumerSeq+1, e.seq <= w.highestSeq && held == nil
+	w.pin = e.pin()
+	w.isPinned = w.pin != ""
 	w.hasGap = !w.isEmpty() && (w.hasGap || !isNext)
 	if w.isEmpty() {
 		// Without a pin, a new message is only delivered after all others were acknowledged.
 		isOnly := !w.isPinned || (isNext && w.mode == windowComplete)
-		w.leasedUntil, w.highestSeq, w.mode = pulledAt.Add(w.lease), 0, windowCollecting
-		if isOnly && e.deliveries() == 1 {
+		w.leasedUntil, w.highestSeq, w.redeliveriesDue, w.mode = never, 0, 0, windowCollecting
+		if isOnly && e.earlierDeliveries == 0 {
 			w.mode = windowComplete
 		}
-	} else if !isNext || (isOlder && w.mode == windowComplete) {
-		w.mode = windowDraining
+	} else if w.mode != windowReclaiming && (!isNext || (isOlder && w.mode == windowComplete)) {
+		w.mode, w.isInterrupted = windowDraining, true
 	}
+	w.leasedUntil = earliest(w.leasedUntil, w.leaseOf(e.consumerSeq()))
 	w.consumerSeq, w.highestSeq = e.consumerSeq(), max(w.highestSeq, e.seq)
-	if isKnown {
-		w.entries[index].message = e.message
+	if c := w.claim; c != nil && c.consumerSeq+1 == e.consumerSeq() {
+		c.consumerSeq, c.seq, c.pin = e.consumerSeq(), max(c.seq, e.seq), w.pin
+	}
+	if held != nil {
+		held.message = e.message
 		return
 	}
-	w.entries, e.isHeld = slices.Insert(w.entries, index, e), true
+	w.entries, w.bySeq[e.seq], e.isHeld = append(w.entries, e), e, true
 	w.sizeBytes += len(e.Data())
 }
 
-// confirm applies the consumer's state, and returns the entries that are no longer this replica's.
-// missing is the number of unacknowledged messages minus that of the entries at askedAt, when the
-// replica also reported progress on these.
-func (w *window) confirm(consumerSeq int64, missing int, askedAt, now time.Time) []*entry {
-	w.isInterrupted = false
-	isLatest := consumerSeq == w.consumerSeq && !w.hasGap
-	isKept := w.isPinned && now.Before(w.leasedUntil)
-	if !(isLatest || isKept) || consumerSeq < w.consumerSeq {
-		return w.clear()
+// leaseOf dates a delivery by the consumer's state: it may be late, and doesn't name its pull.
+func (w *window) leaseOf(consumerSeq int64) time.Time {
+	for _, r := range w.readings {
+		if r != nil && r.consumerSeq < consumerSeq {
+			return r.reportedAt.Add(w.lease)
+		}
 	}
-	// No progress report takes a message out of the queue for redelivery.
-	isOverdue := w.isPinned && !w.isEmpty() && now.Sub(w.leasedUntil) >= w.lease/2
-	w.leasedUntil = askedAt.Add(w.lease)
-	switch {
-	case !isLatest, isOverdue, w.mode == windowComplete && missing > 0, w.mode == windowCollecting && missing < 0:
-		w.mode = windowDraining
-	case w.mode == windowCollecting && missing == 0:
-		w.mode = windowComplete
-	}
-	return nil
+	return time.Time{}
 }
 
+// lacksDeliveries says whether to wait for late deliveries, and read again before calling confirm.
+func (w *window) lacksDeliveries(r *consumerReading) bool {
+	isBehind := r.consumerSeq != w.consumerSeq
+	if w.mode == windowComplete && w.isPinned {
+		return isBehind || r.missing > 0
+	}
+	return isBehind && !w.isEmpty()
+}
+
+// confirm applies the consumer's state, and renews the lease. It returns the entries that are no longer
+// this replica's, and the stream sequence numbers to reject so that JetStream delivers them again.
+func (w *window) confirm(r *consumerReading, now time.Time) (disowned []*entry, recalled []int64) {
+	// No progress report takes a message out of the queue for redelivery.
+	isOverdue := !w.isEmpty() && now.Sub(w.leasedUntil) >= w.lease/2
+	w.readings[0], w.readings[1] = r, w.readings[0]
+	w.leasedUntil, w.isInterrupted = r.reportedAt.Add(w.lease), false
+	w.isPinned, w.pinnedUntil = r.isPinned(), r.askedAt.Add(pinTimeout)
+	if w.pin != r.pin {
+		w.pin = ""
+	}
+	w.hasGap = w.hasGap || r.consumerSeq != w.consumerSeq
+	if isLost := w.hasGap && (isOverdue || !w.isPinned); isLost || r.consumerSeq < w.consumerSeq {
+		return w.clear(), nil
+	}
+	if isOverdue && w.isPinned {
+		w.mode, w.claim = windowDraining, nil
+	}
+	recalled = w.testClaim(r)
+	switch {
+	case w.mode == windowReclaiming:
+		recalled = w.continueReclaiming(r)
+	case w.hasGap, w.mode == windowComplete && r.missing > 0:
+		w.mode = windowDraining
+	case w.mode == windowCollecting:
+		w.continueCollecting(r)
+	}
+	if w.mode == windowComplete && w.isPinned {
+		w.claim = &claim{consumerSeq: w.consumerSeq, seq: r.deliveredSeq, pin: w.pin, reportedAt: r.reportedAt}
+	}
+	if !now.Before(w.pinnedUntil) {
+		return nil, nil
+	}
+	return nil, recalled
+}
+
+func (w *window) continueCollecting(r *consumerReading) {
+	// A new leader redelivers messages early, so their former owner may still acknowledge them.
+	// Each of those would hide a missing message from the count.
+	redelivered := filtered(w.entries, func(e *entry) bool { return e.earlierDeliveries > 0 })
+	if len(redelivered) > 0 && w.redeliveriesDue == 0 {
+		w.redeliveriesDue = len(redelivered) + r.missing
+	}
+	if r.missing > 0 {
+		return
+	}
+	isMiscounted := len(redelivered) > 0 &&
+		(len(redelivered) < w.redeliveriesDue || slices.ContainsFunc(redelivered, r.hasPassed))
+	if r.missing < 0 || (isMiscounted && w.isPinned) {
+		w.mode = windowDraining
+	} else {
+		w.complete()
+	}
+}
+
+func (w *window) complete() {
+	w.mode, w.hasGap = windowComplete, false
+	slices.SortFunc(w.entries, inStreamOrder)
+}
+
+// interrupt suspends the lease until the next confirm, because a server may have restarted.
+func (w *window) interrupt() { w.isInterrupted = true }
+
 func (w *window) isLeased(now time.Time) bool { return now.Before(w.leasedUntil) && !w.isInterrupted }
+
+func (w *window) notePull(now time.Time) {
+	if now.Before(w.pinnedUntil) {
+		w.pinnedUntil = now.Add(pinTimeout)
+	}
+}
+
+func (w *window) mayStart(now time.Time) bool {
+	hasStalled := w.isPinned && !now.Before(w.pinnedUntil)
+	return w.mode == windowComplete && w.isLeased(now) && !hasStalled
+}
 
 func (w *window) remove(entries ...*entry) {
 	for _, e := range entries {
 		if e.isHeld {
 			e.isHeld = false
 			w.sizeBytes -= len(e.Data())
+			delete(w.bySeq, e.seq)
 		}
 	}
 	w.entries = slices.DeleteFunc(w.entries, func(e *entry) bool { return !e.isHeld })
 }
 
-// clear forgets all entries, and returns them.
+// clear forgets all entries, and returns them in stream order.
 func (w *window) clear() []*entry {
-	entries := slices.Clone(w.entries)
+	if w.hasGap && !w.isClaimedPin(w.pin) {
+		w.pin = "" // another replica may have reclaimed it
+	}
+	entries := slices.SortedFunc(slices.Values(w.entries), inStreamOrder)
 	w.remove(entries...)
-	w.mode = windowCollecting
+	w.mode, w.claim = windowCollecting, nil
 	return entries
 }
 
-// nextBatch returns the oldest changes that one call of the handler may take now.
-func (w *window) nextBatch(now time.Time) (batch []*entry) {
-	if w.mode != windowComplete || !w.isLeased(now) {
+func (w *window) isClaimedPin(pin string) bool {
+	return pin != "" && w.claim != nil && pin == w.claim.pin && pin != w.sharedPin
+}
+
+// testClaim, at the first gap, either ends the claim or returns the deliveries to recall.
+func (w *window) testClaim(r *consumerReading) []int64 {
+	c := w.claim
+	if c == nil || c.hasSurvivedGap || r.consumerSeq == c.consumerSeq {
 		return nil
 	}
+	held := filtered(w.entries, func(e *entry) bool { return !r.hasPassed(e) && e.seq <= c.seq })
+	// Another window can only have been complete with the pin and a delivery of every message.
+	c.hasSurvivedGap = w.isClaimedPin(r.pin) ||
+		(len(held) > 0 && r.consumerSeq-c.consumerSeq < int64(r.unacknowledged)) ||
+		slices.ContainsFunc(held, func(e *entry) bool { return e.isRunning() && e.receivedAt.Before(c.reportedAt) })
+	if c.hasSurvivedGap {
+		return w.missed(r)
+	}
+	w.claim = nil
+	return nil
+}
+
+func (w *window) missed(r *consumerReading) (seqs []int64) {
+	for seq := max(w.claim.seq, r.deliveredSeq-maxRecalled) + 1; seq <= r.deliveredSeq; seq++ {
+		if w.bySeq[seq] == nil {
+			seqs = append(seqs, seq)
+		}
+	}
+	return seqs
+}
+
+// reclaim tries to complete a draining window again, and says whether that has begun.
+func (w *window) reclaim(now time.Time) bool {
+	if w.claim != nil && w.isLeased(now) && len(w.nextAcknowledgements(now)) == 0 {
+		w.mode = windowReclaiming
+	}
+	return w.mode == windowReclaiming
+}
+
+// continueReclaiming adopts the pin of the other replica, which gives it up when it sees a gap.
+func (w *window) continueReclaiming(r *consumerReading) []int64 {
+	isRunning := slices.ContainsFunc(w.entries, (*entry).isRunning)
+	if w.claim == nil || !isRunning || r.missing < 0 || slices.ContainsFunc(w.entries, r.hasPassed) {
+		w.mode, w.claim = windowDraining, nil
+		return nil
+	}
+	if r.pin != w.pin {
+		w.pin, w.sharedPin = r.pin, r.pin
+	}
+	switch {
+	case r.missing > 0:
+		return w.missed(r)
+	case r.consumerSeq != w.consumerSeq: // the other replica hasn't seen a gap yet
+		if waiting := filtered(w.entries, (*entry).isWaiting); len(waiting) > 0 {
+			return []int64{slices.MaxFunc(waiting, inStreamOrder).seq}
+		}
+	default:
+		w.complete()
+	}
+	return nil
+}
+
+// heads returns the waiting changes that no earlier change holds up, regardless of any backoff.
+func (w *window) heads() (heads []*entry) {
+	seen := map[string]bool{}
+	for index, e := range w.entries {
+		if e.isWaiting() && !seen[e.key] && (e.key != "" || index == 0) {
+			heads = append(heads, e)
+		}
+		if e.key == "" || !w.isKeyed {
+			break
+		}
+		seen[e.key] = true
+	}
+	return heads
+}
+
+// nextBatch returns the oldest changes that one call of the handler may take, if mayStart.
+func (w *window) nextBatch(now time.Time) (batch []*entry) {
 	blocked, limit := map[string]bool{}, len(w.entries)
 	for index, e := range w.entries {
-		switch isReady := e.state == entryWaiting && !e.retryAt.After(now); {
+		switch isReady := e.isWaiting() && !e.retryAt.After(now); {
 		case e.key == "" && isReady && index == 0:
 			return []*entry{e}
 		case e.key == "":
 			return batch
-		case isReady && !blocked[e.key] && len(batch) < e.batchLimit:
-			if batch, limit = append(batch, e), min(limit, e.batchLimit); len(batch) >= limit {
+		case isReady && !blocked[e.key] && len(batch) < e.batchLimit():
+			if batch, limit = append(batch, e), min(limit, e.batchLimit()); len(batch) >= limit {
 				return batch
 			}
 		case w.isKeyed:
@@ -168,22 +333,28 @@ func (w *window) nextBatch(now time.Time) (batch []*entry) {
 	return batch
 }
 
-// nextAcknowledgements returns the handled changes whose documents have no earlier change in the window.
-func (w *window) nextAcknowledgements(now time.Time) (handled []*entry) {
-	// While collecting, an acknowledgement in flight would falsify the count.
-	if w.mode == windowCollecting || !w.isLeased(now) {
+// nextAcknowledgements returns the handled changes to acknowledge at once, each document's in their order.
+func (w *window) nextAcknowledgements(now time.Time) []*entry {
+	// While the messages are counted, an acknowledgement in flight would falsify the count.
+	if w.mode == windowCollecting || w.mode == windowReclaiming || !w.isLeased(now) {
 		return nil
 	}
 	end := len(w.entries)
 	for end > 0 && w.entries[end-1].state != entryDone {
 		end--
 	}
-	seen := make(map[string]bool, end)
+	var handled []*entry
+	blocked, seen := map[string]bool{}, map[string]bool{}
+	postponed := map[string]*entry{} // the newest change of each document that has several
 	for _, e := range w.entries[:end] {
-		if e.state == entryDone && !seen[e.key] {
-			handled = append(handled, e)
+		if e.state != entryDone {
+			blocked[e.key] = true
+		} else if !blocked[e.key] {
+			if seen[e.key] {
+				postponed[e.key] = e
+			}
+			handled, seen[e.key] = append(handled, e), true
 		}
-		seen[e.key] = true
 	}
-	return handled
+	return slices.DeleteFunc(handled, func(e *entry) bool { return postponed[e.key] == e })
 }

@@ -1,0 +1,85 @@
+// A message in a replica's window, and what has been tried with it.
+
+package mnc
+
+import (
+	"cmp"
+	"time"
+)
+
+type entryState int
+
+const (
+	entryWaiting entryState = iota
+	entryRunning
+	entryFailed // until the replica has decided what follows
+	entryDone
+)
+
+type suspicion string
+
+const (
+	unsuspected suspicion = ""
+	suspect     suspicion = "suspect" // the change may have killed a replica
+	culprit     suspicion = "culprit" // the change has killed a replica while it ran alone
+)
+
+// entry is an unacknowledged message that this replica holds.
+type entry struct {
+	*message          // the latest delivery to this replica
+	change            Change
+	collection        string // empty unless the worker has selected it
+	key               string // changes with the same key stay in order; a barrier, such as a drop, has none
+	receivedAt        time.Time
+	earlierDeliveries int  // how often the message had been delivered when it entered the window
+	maxBatch          int  // the worker's batch size, or 1 for a change that always comes alone
+	isShared          bool // whether every partition receives the message
+
+	state        entryState
+	isHeld       bool // whether the entry is still in its window
+	wasStarted   bool // whether a handler has had the change, and may have modified it
+	retryAt      time.Time
+	splitSize    int // the size to which failures have cut the change's batch; 0 if they haven't
+	batchRetries int // how often the change's batch has failed without being split
+	failures     int // how often the change has failed alone, on any replica
+	crashes      int // how many replicas have received the change, and neither answered nor handed it over
+	suspicion    suspicion
+}
+
+// attempts says how many of MaxAttempts are used.
+func (e *entry) attempts() int { return e.failures + e.crashes }
+
+// hasFailed says whether the change has failed, alone or in a batch that was split.
+func (e *entry) hasFailed() bool { return e.failures > 0 || e.splitSize > 0 }
+
+func (e *entry) isSuspected() bool { return e.suspicion != unsuspected }
+func (e *entry) isWaiting() bool   { return e.state == entryWaiting }
+func (e *entry) isRunning() bool   { return e.state == entryRunning }
+
+// batchLimit is the largest batch that may contain the change.
+func (e *entry) batchLimit() int {
+	if e.isSuspected() {
+		return 1
+	}
+	return cmp.Or(e.splitSize, e.maxBatch)
+}
+
+func (e *entry) describe() string {
+	text := cmp.Or(e.change.Operation, "change") + " in " + e.collection
+	if e.change.Key != "" {
+		text += ", document " + e.change.Key
+	}
+	return text
+}
+
+func inStreamOrder(a, b *entry) int { return cmp.Compare(a.seq, b.seq) }
+
+// filtered returns a new slice with the items that match.
+func filtered[T any](items []T, matches func(T) bool) (found []T) {
+	for _, item := range items {
+		if matches(item) {
+			found = append(found, item)
+		}
+	}
+	return found
+}

@@ -1,0 +1,125 @@
+// Carries each change's attempts from one replica to the next, in the consumer's metadata. No I/O.
+//
+// JetStream only counts deliveries, which a deploy raises just as a crash does. So a replica that
+// returns messages leaves a note, such as "7-950:2 12=3": two deliveries of the messages 7 to 950 have
+// ended in a handover, and message 12 has failed three times. Both numbers only grow, so the highest
+// applies. A delivery that the note doesn't explain has ended in a crash.
+//
+// A change that kills the process shares its crashes with the whole window. So a suspect runs alone,
+// while a second note names it. A replica that finds that note knows the culprit.
+
+package mnc
+
+import (
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+)
+
+const (
+	handoverNote, suspectNote        = "mnc.handover", "mnc.suspect"
+	maxNotedRanges, maxNotedFailures = 50, 1000
+	rangeFormat, failuresFormat      = "%d-%d:%d", "%d=%d"
+)
+
+type handoverRange struct {
+	firstSeq, lastSeq int64
+	handovers         int
+}
+
+func parseHandoverNote(metadata map[string]string) (ranges []handoverRange, failures map[int64]int) {
+	failures = map[int64]int{}
+	for field := range strings.FieldsSeq(metadata[handoverNote]) {
+		var seq, lastSeq int64
+		var count int
+		if _, err := fmt.Sscanf(field, rangeFormat, &seq, &lastSeq, &count); err == nil {
+			ranges = append(ranges, handoverRange{seq, lastSeq, count})
+		} else if _, err := fmt.Sscanf(field, failuresFormat, &seq, &count); err == nil {
+			failures[seq] = count
+		}
+	}
+	return ranges, failures
+}
+
+// inherit gives the entries of a window that is being collected their earlier attempts.
+func inherit(w *window, metadata map[string]string) {
+	ranges, failures := parseHandoverNote(metadata)
+	for _, e := range w.entries {
+		if e.earlierDeliveries == 0 {
+			continue
+		}
+		handovers := 0
+		for _, r := range ranges {
+			if r.firstSeq <= e.seq && e.seq <= r.lastSeq {
+				handovers = max(handovers, r.handovers)
+			}
+		}
+		if unexplained := max(e.earlierDeliveries-handovers, 0); w.isPinned {
+			e.crashes, e.failures = unexplained, failures[e.seq]
+		} else { // without a window, each failure is a redelivery, and leaves no note
+			e.crashes, e.failures = 0, failures[e.seq]+unexplained
+		}
+		e.splitSize = min(e.failures, 1)
+	}
+}
+
+// toHandoverNote returns the note for returning these entries, with what still applies of the previous one.
+func toHandoverNote(entries []*entry, metadata map[string]string, acknowledgedSeq int64) string {
+	earlier, failures := parseHandoverNote(metadata)
+	var ranges []handoverRange
+	for _, e := range slices.SortedFunc(slices.Values(entries), inStreamOrder) {
+		handovers := max(e.deliveries()-e.crashes, 0)
+		if last := len(ranges) - 1; last >= 0 && ranges[last].handovers == handovers {
+			ranges[last].lastSeq = e.seq
+		} else {
+			ranges = append(ranges, handoverRange{e.seq, e.seq, handovers})
+		}
+		failures[e.seq] = max(failures[e.seq], e.failures)
+	}
+	var spans, counts []string
+	for _, r := range append(ranges, earlier...) {
+		if r.lastSeq > acknowledgedSeq && len(spans) < maxNotedRanges {
+			spans = append(spans, fmt.Sprintf(rangeFormat, r.firstSeq, r.lastSeq, r.handovers))
+		}
+	}
+	for _, seq := range slices.Sorted(maps.Keys(failures)) {
+		if failures[seq] > 0 && seq > acknowledgedSeq && len(counts) < maxNotedFailures {
+			counts = append(counts, fmt.Sprintf(failuresFormat, seq, failures[seq]))
+		}
+	}
+	return strings.Join(append(spans, counts...), " ")
+}
+
+func toSuspectNote(e *entry) string { return fmt.Sprint(e.seq, e.stored().UnixNano()) }
+
+// markSuspects examines a window that has just become complete, and returns the number of suspects.
+func markSuspects(w *window, metadata map[string]string, maxAttempts, changesAtOnce int) (count int) {
+	if maxAttempts == 0 {
+		return 0
+	}
+	waiting := filtered(w.entries, (*entry).isWaiting)
+	for _, e := range waiting {
+		if toSuspectNote(e) == metadata[suspectNote] {
+			e.suspicion = culprit
+			return 0
+		}
+	}
+	// Clients before 1.3 leave no handover note, but they too note their progress at a shutdown.
+	var stoppedAt int64
+	_, err := fmt.Sscan(metadata[progressNote], &stoppedAt)
+	if err == nil && slices.ContainsFunc(waiting, func(e *entry) bool { return e.consumerSeq() <= stoppedAt+1 }) {
+		return 0
+	}
+	for _, e := range waiting {
+		isRepeated := e.crashes > 1 // one crash is usually no change's fault
+		if !w.isPinned {
+			isRepeated = e.failures > 0 // without a window, a crash looks like a failure
+		}
+		if isRepeated && e.attempts()+1 >= maxAttempts && count < changesAtOnce {
+			e.suspicion = suspect
+			count++
+		}
+	}
+	return count
+}
