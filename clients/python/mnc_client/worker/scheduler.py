@@ -26,7 +26,7 @@ class Scheduler:
     def start(self, windows: Sequence[Window], now_s: float) -> list[Call]:
         """Return as many new calls as the order and the policy allow, the oldest first."""
         self.wake_at_s = math.inf
-        if not (windows := [it for it in windows if it.entries and it.may_start(now_s)]):
+        if not (windows := [it for it in windows if it.may_start(now_s)]):
             return []
         calls = [it for it in self.running if not it.is_at_barrier]
         # A call that has lasted this long neither kills the process nor tests the destination.
