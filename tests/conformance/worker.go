@@ -56,6 +56,7 @@ func handle(ctx context.Context, changes []mnc.Change) error {
 	for _, change := range changes {
 		var document struct {
 			Gate     string
+			Outage   string
 			Failures int
 			Kills    bool
 		}
@@ -69,7 +70,8 @@ func handle(ctx context.Context, changes []mnc.Change) error {
 		if options.TimeoutMs == 0 {
 			must(0, ctx.Err())
 		}
-		switch fails := options.Broken || change.Attempt <= document.Failures; {
+		_, noOutage := os.Stat(document.Outage)
+		switch fails := options.Broken || noOutage == nil || change.Attempt <= document.Failures; {
 		case document.Kills:
 			must(0, syscall.Kill(os.Getpid(), syscall.SIGKILL))
 		case fails && change.Attempt == 2:

@@ -31,11 +31,12 @@ function report(step, change, batch = 1) {
 async function handle(argument, signal) {
   const changes = options.batchSize ? argument : [argument];
   for (const change of changes) {
-    const { gate, kills, failures = 0 } = change.document ?? {};
+    const { gate, kills, outage, failures = 0 } = change.document ?? {};
     report("began", change, changes.length);
     while (gate && !existsSync(gate)) await sleep(20, null, { signal });
     if (kills) process.kill(process.pid, "SIGKILL");
-    if (broken || change.attempt <= failures) throw new Error("the mail server is down");
+    const isDown = broken || (outage && existsSync(outage));
+    if (isDown || change.attempt <= failures) throw new Error("the mail server is down");
   }
   for (const change of changes) report("handled", change, changes.length);
 }

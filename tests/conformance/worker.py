@@ -42,7 +42,8 @@ def handle(argument):
             time.sleep(0.02)
         if document.get("kills"):
             os.kill(os.getpid(), signal.SIGKILL)
-        if options["broken"] or change.attempt <= document.get("failures", 0):
+        is_down = "outage" in document and Path(document["outage"]).exists()
+        if options["broken"] or is_down or change.attempt <= document.get("failures", 0):
             raise RuntimeError("the mail server is down")
     for change in changes:
         report("handled", change, len(changes))

@@ -111,6 +111,10 @@ class NatsCluster:
                 self.come_back(name)
             self.wait_replicated(stream)
 
+    def unacknowledged(self, stream, consumer):
+        """Count a consumer's unacknowledged messages; None while it has no leader."""
+        return self._ask(f"CONSUMER.INFO.{stream}.{consumer}").get("num_ack_pending")
+
     def step_down(self, stream, *, to=None):
         body = None if to is None else {"placement": {"preferred": to}}
         wait_until(
