@@ -7,14 +7,12 @@ import pytest
 from generate.worker_model.core import Settings
 from generate.worker_model.scripts import SCRIPTS, ScriptedReplica
 from generate.worker_model.world import World
-from tests.support.soak import SOAK
+from tests.support.soak import seeds
 
 _CONCURRENT = Settings(window=40, concurrency=4)
 
 
-@pytest.mark.parametrize(
-    "seed", [*range(8), *(pytest.param(it, marks=SOAK) for it in range(8, 300))]
-)
+@pytest.mark.parametrize("seed", seeds(8, soak=300))
 @pytest.mark.parametrize(
     "settings",
     [Settings(), Settings(12, 4), Settings(12, 3, 4, max_attempts=3), Settings(12, 1, 4)],
