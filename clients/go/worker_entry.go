@@ -46,7 +46,7 @@ type entry struct {
 	suspicion    suspicion
 }
 
-// attempts says how many of MaxAttempts are used.
+// attempts says how often the change may have been tried. A crash may have been another change's.
 func (e *entry) attempts() int { return e.failures + e.crashes }
 
 // hasFailed says whether the change has failed, alone or in a batch that was split.

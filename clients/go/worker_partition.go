@@ -49,8 +49,6 @@ type partition struct {
 	isRecalling                   bool // whether recallDuringPull is at work
 	absences                      int
 	returnedSeq                   int64 // the oldest of the messages that were last returned to JetStream
-	// Started changes whose lease has ended, so that a direct redelivery isn't repeated.
-	disowned map[int64]*entry
 }
 
 func newPartition(r *replica, number int, state *consumerState, progress *progress) *partition {
@@ -347,12 +345,11 @@ func (p *partition) confirm(reading *consumerReading) []int64 {
 	w, state := p.window, reading.consumerState
 	wasCollecting := w.mode == windowCollecting
 	disowned, recalled := w.confirm(reading, p.syncedAt)
-	p.disown(disowned)
+	p.warnOfDisowned(disowned)
 	if wasCollecting {
 		inherit(w, state.config.Metadata)
 	}
 	if wasCollecting && w.mode == windowComplete {
-		p.skipHandled()
 		p.policy.takeOver(w, p.syncedAt)
 		p.attempts.findSuspects(state)
 	}
@@ -410,34 +407,12 @@ func (p *partition) read(ctx context.Context, s *sender) (_ *consumerReading, er
 	}
 }
 
-func (p *partition) disown(entries []*entry) {
-	started := slices.DeleteFunc(entries, func(e *entry) bool { return e.state != entryRunning && e.state != entryDone })
+func (p *partition) warnOfDisowned(started []*entry) {
 	if len(started) == 0 {
 		return
 	}
-	p.disowned = map[int64]*entry{}
-	for _, e := range started {
-		p.disowned[e.seq] = e
-	}
 	warnf("message %d of the worker %s may be handled twice: NATS was unreachable, or the process "+
 		"stalled for longer than the consumer's ack_wait", started[0].seq, p.options.Name)
-}
-
-// skipHandled finds the disowned changes that were handled here, and have come straight back. It needs
-// a complete window: once a change is repeated, the document's later changes must be repeated too.
-func (p *partition) skipHandled() {
-	repeated := map[string]bool{}
-	for _, e := range p.window.entries {
-		earlier := p.disowned[e.seq]
-		isHandled := earlier != nil && earlier.state == entryDone &&
-			earlier.stored().Equal(e.stored()) && e.earlierDeliveries == earlier.deliveries()
-		if isHandled && !repeated[e.key] {
-			e.state = entryDone
-		} else {
-			repeated[e.key] = true
-		}
-	}
-	p.disowned = nil
 }
 
 // sharePins leaves this partition to a standby if this replica has more than its share.

@@ -172,7 +172,7 @@ func (p *policy) mayBeBroken(e *entry, now time.Time) bool {
 	if p.streak == nil {
 		return false
 	}
-	isSerious := e.attempts() >= p.maxAttempts || now.Sub(p.streak.beganAt) >= p.retryDelay
+	isSerious := e.failures >= p.maxAttempts || now.Sub(p.streak.beganAt) >= p.retryDelay
 	endsTurn := p.streak.attempts > 1 && e.failures%failuresPerTurn == 1
 	return !p.hasSucceeded || (isSerious && endsTurn)
 }
@@ -189,7 +189,7 @@ func (p *policy) rest(now time.Time) time.Duration {
 func (p *policy) givesUp(e *entry, isLeaving bool) bool {
 	// Otherwise a replica with a wrong password would skip every change if MaxAttempts is 1.
 	isSpared := isLeaving && !p.hasSucceeded && e.attempts() == 1
-	return e.attempts() >= p.maxAttempts && !isSpared
+	return e.failures >= p.maxAttempts && !isSpared
 }
 
 func (p *policy) isOpen() bool { return p.streak != nil && p.streak.isOpen }
@@ -235,7 +235,7 @@ func (p *policy) nextTrial(heads []*entry, running []*call, now time.Time) (*ent
 func (p *policy) chooseProbe(candidates []*entry) (probe *entry) {
 	// The newest change is the least likely to belong to the same run of invalid documents.
 	for _, e := range slices.Backward(candidates) {
-		if e.attempts()+1 < p.maxAttempts && (probe == nil || e.failures < probe.failures) {
+		if e.failures+1 < p.maxAttempts && (probe == nil || e.failures < probe.failures) {
 			probe = e
 		}
 	}

@@ -76,6 +76,8 @@ type window struct {
 	highestSeq      int64
 	redeliveriesDue int // how many redelivered messages a collecting window must end up with; 0 if unknown
 	claim           *claim
+	// Started changes whose lease has ended, so that a direct redelivery isn't repeated.
+	disowned map[int64]*entry
 
 	readings                 [2]*consumerReading // the newest first
 	leasedUntil, pinnedUntil time.Time
@@ -136,7 +138,7 @@ func (w *window) lacksDeliveries(r *consumerReading) bool {
 	return isBehind && !w.isEmpty()
 }
 
-// confirm applies the consumer's state, and renews the lease. It returns the entries that are no longer
+// confirm applies the consumer's state, and renews the lease. It returns the started changes that are no longer
 // this replica's, and the stream sequence numbers to reject so that JetStream delivers them again.
 func (w *window) confirm(r *consumerReading, now time.Time) (disowned []*entry, recalled []int64) {
 	// No progress report takes a message out of the queue for redelivery.
@@ -149,7 +151,7 @@ func (w *window) confirm(r *consumerReading, now time.Time) (disowned []*entry, 
 	}
 	w.hasGap = w.hasGap || r.consumerSeq != w.consumerSeq
 	if isLost := w.hasGap && (isOverdue || !w.isPinned); isLost || r.consumerSeq < w.consumerSeq {
-		return w.clear(), nil
+		return w.disown(), nil
 	}
 	if isOverdue && w.isPinned {
 		w.mode, w.claim = windowDraining, nil
@@ -194,6 +196,36 @@ func (w *window) continueCollecting(r *consumerReading) {
 func (w *window) complete() {
 	w.mode, w.hasGap = windowComplete, false
 	slices.SortFunc(w.entries, inStreamOrder)
+	w.skipHandled()
+}
+
+// disown forgets all entries, and returns those that were started.
+func (w *window) disown() []*entry {
+	started := filtered(w.clear(), func(e *entry) bool { return e.state == entryRunning || e.state == entryDone })
+	if len(started) > 0 {
+		w.disowned = map[int64]*entry{}
+	}
+	for _, e := range started {
+		w.disowned[e.seq] = e
+	}
+	return started
+}
+
+// skipHandled finds the disowned changes that were handled here, and have come straight back. It needs
+// a complete window: once a change is repeated, the document's later changes must be repeated too.
+func (w *window) skipHandled() {
+	repeated := map[string]bool{}
+	for _, e := range w.entries {
+		earlier := w.disowned[e.seq]
+		isHandled := earlier != nil && earlier.state == entryDone &&
+			earlier.stored().Equal(e.stored()) && e.earlierDeliveries == earlier.deliveries()
+		if isHandled && !repeated[e.key] {
+			e.state = entryDone
+		} else {
+			repeated[e.key] = true
+		}
+	}
+	w.disowned = nil
 }
 
 // interrupt suspends the lease until the next confirm, because a server may have restarted.

@@ -15,6 +15,7 @@ class ScriptedReplica:
     def __init__(self) -> None:
         self.core, self.now_s = Core(self.settings), 0.0
         self.metadata: Mapping[str, str] = {}
+        self.answer_takes_s = 0.0
         self.confirm(0, 0)
 
     def step(self, name: str, argument: object = None) -> Any:
@@ -34,8 +35,8 @@ class ScriptedReplica:
             "state": [last + after, last, floor, pending, pin],
             "metadata": self.metadata,
             "missing": pending - len(self.core.window.entries),
-            "asked": self.now_s,
-            "reported": self.now_s,
+            "asked": self.now_s - self.answer_takes_s,
+            "reported": self.now_s - self.answer_takes_s,
         }
         return self.step("confirm", reading)
 
@@ -105,6 +106,7 @@ def _a_replica_that_has_stalled_for_longer_than_the_pin_asks_first(it: ScriptedR
 @SCRIPTS.append
 def _a_thawed_replica_disowns_what_another_has_taken_over(it: ScriptedReplica) -> None:
     it.hold("ab")
+    it.start()
     it.now_s = 40
     _expect(it.confirm(2, 2, after=2, pin="other")["disowned"], [1, 2])
 
@@ -179,3 +181,54 @@ def _the_shutdown_of_an_older_client_makes_no_suspects(it: ScriptedReplica) -> N
     it.receive("ab", after=4, count=3)
     it.confirm(2, 2, after=4)
     _expect(it.start(), [[1, 2]])
+
+
+@SCRIPTS.append
+def _a_repeated_change_is_followed_by_its_documents_later_ones(it: ScriptedReplica) -> None:
+    it.hold("aab")
+    it.start()
+    it.step("succeed", 0)
+    it.now_s = 40
+    it.confirm(3, 3, after=1)
+    it.receive("a", after=4, count=3)
+    it.receive("ab", 2, after=4, count=2)
+    it.metadata = {"mnc.handover": "1-1:1"}
+    it.confirm(3, 3, after=4)
+    _expect((it.start(), it.step("acknowledge")), ([[1, 2]], [3]))
+
+
+@SCRIPTS.append
+def _crashes_do_not_use_up_the_retries_of_a_change_that_fails(it: ScriptedReplica) -> None:
+    it.receive("a", after=2, count=3)
+    it.confirm(1, 1, after=2)
+    it.start()
+    _expect(it.step("fail", {"call": 0, "standby": False})["gives_up"], expected=False)
+
+
+@SCRIPTS.append
+def _a_delivery_that_is_older_than_all_readings_has_no_lease(it: ScriptedReplica) -> None:
+    it.confirm(1, 1)
+    it.confirm(1, 1)
+    it.hold("a")
+    _expect(it.start(), [])
+
+
+@SCRIPTS.append
+def _an_outdated_state_justifies_no_recall(it: ScriptedReplica) -> None:
+    it.hold("a")
+    it.now_s = it.answer_takes_s = 5
+    _expect(it.confirm(2, 2)["recalled"], [])
+
+
+@SCRIPTS.append
+def _a_reclaimed_pin_proves_no_claim(it: ScriptedReplica) -> None:
+    it.hold("a")
+    it.start()
+    it.confirm(2, 2, pin="other")
+    it.step("reclaim")
+    it.confirm(2, 2, pin="other")
+    it.step("receive", [2, 3, 2, "b", "other"])
+    it.confirm(2, 2, after=1, pin="other")
+    _expect(it.start(), [[2]])
+    it.step("remove", [1, 2])
+    _expect(it.confirm(3, 1, after=1, floor=2, pin="other")["recalled"], [])

@@ -58,7 +58,7 @@ export class Entry {
     return this.message.info.deliveryCount;
   }
 
-  /** How many of `maxAttempts` are used. */
+  /** How often the change may have been tried. A crash may have been another change's. */
   get attempts() {
     return this.failures + this.crashes;
   }

@@ -45,12 +45,7 @@ export class Partition {
   #lastMessage;
   /** The oldest of the messages that were last returned to JetStream. */
   #returnedSeq = 0;
-  /**
-   * Started changes whose lease has ended, so that a direct redelivery isn't repeated.
-   *
-   * @type {Map<number, Entry>}
-   */
-  #disowned = new Map();
+  #isRecalling = false;
   #replica;
   #group;
   #consumer;
@@ -236,6 +231,8 @@ export class Partition {
     else progress.deliver(message, partitions.count === 1 ? linkOf(message, stream) : NO_LINK);
     this.#lastMessage = message;
     window.receive(entry);
+    if (!this.#standbys.ownPulls) this.#pullAlarm.set(); // a late delivery
+    if (window.isPinned && this.#standbys.haveTurn) window.mode = "draining";
     if (entry.state === "done") this.#ackAlarm.set();
     this.#replica.scheduleSoon();
   }
@@ -257,14 +254,9 @@ export class Partition {
     const collection = headers?.has("Nats-Marker-Reason") ? "" : selection.collectionOf(change);
     const entry = new Entry(message, change, collection, now(), maxBatch);
     entry.isShared = partitions.count > 1 && covers(partitions.drops, message.subject);
-    const earlier = this.#disowned.get(seq);
-    this.#disowned.delete(seq);
     if (!collection || !selection.hasOperation(change)) {
       entry.state = "done";
       entry.key = String(seq);
-    } else if (earlier?.state === "done") {
-      const isSame = earlier.message.timestampNanos === message.timestampNanos;
-      if (isSame && entry.deliveries === earlier.deliveries + 1) entry.state = "done";
     }
     return entry;
   }
@@ -346,7 +338,7 @@ export class Partition {
     this.#wasInterrupted = false;
     const earlierMode = window.mode;
     const { disowned, recalled } = window.confirm(reading, this.#syncedAtMs);
-    this.#disown(disowned);
+    this.#warnOfDisowned(disowned);
     if (earlierMode === "collecting") inherit(window, state.metadata);
     if (earlierMode === "collecting" && window.mode === "complete") {
       this.#replica.policy.takeOver(window, this.#syncedAtMs);
@@ -357,11 +349,9 @@ export class Partition {
     return recalled;
   }
 
-  /** @param {Entry[]} entries */
-  #disown(entries) {
-    const started = entries.filter((it) => it.state === "running" || it.state === "done");
+  /** @param {Entry[]} started */
+  #warnOfDisowned(started) {
     if (!started.length) return;
-    this.#disowned = new Map(started.map((it) => [it.seq, it]));
     warn(
       `message ${started[0].seq} of the worker ${this.#group.name} may be handled twice: NATS was ` +
         "unreachable, or the process stalled for longer than the consumer's ack_wait",
@@ -417,6 +407,8 @@ export class Partition {
    * @param {number[]} seqs
    */
   async #recallDuringPull(seqs) {
+    if (this.#isRecalling) return;
+    this.#isRecalling = true;
     const [window, api] = [this.window, this.#group.newApi(this.#replica.stopping)];
     try {
       for (let round = 0; round < 2; round++) {
@@ -425,6 +417,8 @@ export class Partition {
       }
     } catch (error) {
       if (!(error instanceof UnavailableError)) throw error; // the next comparison tries again
+    } finally {
+      this.#isRecalling = false;
     }
   }
 

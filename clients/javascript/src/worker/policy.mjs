@@ -176,7 +176,7 @@ export class Policy {
   mayBeBroken(entry, nowMs) {
     const streak = this.#streak;
     if (!streak) return false;
-    const isLast = entry.attempts >= this.#maxAttempts;
+    const isLast = entry.failures >= this.#maxAttempts;
     const isSerious = isLast || nowMs >= streak.beganAtMs + this.#retryDelayMs;
     const endsTurn = streak.attempts > 1 && entry.failures % FAILURES_PER_TURN === 1;
     return !this.#hasSucceeded || (isSerious && endsTurn);
@@ -201,7 +201,7 @@ export class Policy {
   givesUp(entry, { isLeaving }) {
     // Otherwise a replica with a wrong password would skip every change at `maxAttempts: 1`.
     const isSpared = isLeaving && !this.#hasSucceeded && entry.attempts === 1;
-    return entry.attempts >= this.#maxAttempts && !isSpared;
+    return entry.failures >= this.#maxAttempts && !isSpared;
   }
 
   // --- the circuit breaker -----------------------------------------------------------------------
@@ -238,7 +238,7 @@ export class Policy {
     let oldestAtMs = trials.length ? Infinity : oldest.retryAtMs;
     if (!oldest.failures || oldest.batchLimit > 1) return [oldest, oldestAtMs];
     oldestAtMs = Math.max(oldestAtMs, streak.oldestFailedAtMs + this.backoffMs(oldest.failures));
-    const candidates = others.filter((it) => it.attempts + 1 < this.#maxAttempts);
+    const candidates = others.filter((it) => it.failures + 1 < this.#maxAttempts);
     if (!candidates.length || oldestAtMs <= nowMs) return [oldest, oldestAtMs];
     // The newest change is the least likely to belong to the same run of invalid documents.
     const probe = candidates.reduce((best, it) => (it.failures <= best.failures ? it : best));

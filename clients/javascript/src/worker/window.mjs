@@ -51,7 +51,7 @@ const MAX_RECALLED = 50_000;
  * What a replica has to do after comparing its window with the consumer.
  *
  * @typedef {object} Confirmation
- * @property {Entry[]} disowned The entries that are no longer this replica's.
+ * @property {Entry[]} disowned The started changes that another replica may have received.
  * @property {number[]} recalled The stream sequence numbers to reject, so that JetStream delivers
  *   them again.
  */
@@ -78,6 +78,12 @@ export class Window {
   #redeliveriesDue = 0;
   /** @type {Claim | null} */
   #claim = null;
+  /**
+   * Started changes whose lease has ended, so that a direct redelivery isn't repeated.
+   *
+   * @type {Map<number, Entry>}
+   */
+  #disowned = new Map();
   /** @type {Reading[]} The last two, the newest first. */
   #readings = [];
   #leasedUntilMs = -Infinity;
@@ -183,7 +189,9 @@ export class Window {
     this.#hasGap ||= state.consumerSeq !== this.consumerSeq;
     const isLost = this.#hasGap && (isOverdue || !this.isPinned);
     if (isLost || state.consumerSeq < this.consumerSeq) {
-      return { disowned: this.clear(), recalled: [] };
+      const started = this.clear().filter((it) => it.state === "running" || it.state === "done");
+      if (started.length) this.#disowned = new Map(started.map((it) => [it.seq, it]));
+      return { disowned: started, recalled: [] };
     }
     if (isOverdue && this.isPinned) this.#drainWithoutClaim();
     let recalled = this.#testClaim(state);
@@ -214,6 +222,22 @@ export class Window {
     this.mode = "complete";
     this.#hasGap = false;
     this.entries = new Map([...this.entries].sort(([a], [b]) => a - b));
+    this.#skipHandled();
+  }
+
+  /** Skip what has come straight back, unless its document's earlier change is repeated. */
+  #skipHandled() {
+    const repeated = new Set();
+    for (const [seq, entry] of this.entries) {
+      const earlier = this.#disowned.get(seq);
+      const isHandled =
+        earlier?.state === "done" &&
+        earlier.message.timestampNanos === entry.message.timestampNanos &&
+        earlier.deliveries === entry.earlierDeliveries;
+      if (isHandled && !repeated.has(entry.key)) entry.state = "done";
+      else repeated.add(entry.key);
+    }
+    this.#disowned.clear();
   }
 
   /** Suspend the lease until the next `confirm`, because a server may have restarted. */

@@ -43,7 +43,7 @@ class Entry:
 
     @property
     def attempts(self) -> int:
-        """How many of `max_attempts` are used."""
+        """How often the change may have been tried. A crash may have been another change's."""
         return self.failures + self.crashes
 
     @property

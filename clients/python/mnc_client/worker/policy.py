@@ -139,7 +139,7 @@ class Policy:
         """Return whether to leave the changes to a waiting replica, after `entry` has failed."""
         if not (streak := self._streak):
             return False
-        is_last = entry.attempts >= self._max_attempts
+        is_last = entry.failures >= self._max_attempts
         is_serious = is_last or now_s >= streak.began_at_s + self._retry_delay_s
         ends_turn = streak.attempts > 1 and entry.failures % _FAILURES_PER_TURN == 1
         return not self._has_succeeded or (is_serious and ends_turn)
@@ -153,7 +153,7 @@ class Policy:
         """Return whether a change that has just failed has had its last attempt."""
         # Otherwise a replica with a wrong password would skip every change at `max_attempts=1`.
         is_spared = is_leaving and not self._has_succeeded and entry.attempts == 1
-        return entry.attempts >= self._max_attempts and not is_spared
+        return entry.failures >= self._max_attempts and not is_spared
 
     # --- the circuit breaker ---------------------------------------------------------------------
 
@@ -182,7 +182,7 @@ class Policy:
             return oldest, oldest_at_s
         oldest_at_s = max(oldest_at_s, streak.oldest_failed_at_s + self.backoff_s(oldest.failures))
         # The newest change is the least likely to belong to the same run of invalid documents.
-        others = (it for it in reversed(heads[1:]) if it.attempts + 1 < self._max_attempts)
+        others = (it for it in reversed(heads[1:]) if it.failures + 1 < self._max_attempts)
         probe = min(others, key=lambda it: it.failures, default=None)
         if probe is None or oldest_at_s <= now_s:
             return oldest, oldest_at_s

@@ -49,7 +49,7 @@ export class Entry {
     maxBatch: number;
     /** How often the consumer has delivered the message, including the latest time. */
     get deliveries(): number;
-    /** How many of `maxAttempts` are used. */
+    /** How often the change may have been tried. A crash may have been another change's. */
     get attempts(): number;
     /** Whether the change has failed, alone or in a batch that was split. */
     get hasFailed(): boolean;

@@ -22,7 +22,7 @@
  * What a replica has to do after comparing its window with the consumer.
  *
  * @typedef {object} Confirmation
- * @property {Entry[]} disowned The entries that are no longer this replica's.
+ * @property {Entry[]} disowned The started changes that another replica may have received.
  * @property {number[]} recalled The stream sequence numbers to reject, so that JetStream delivers
  *   them again.
  */
@@ -135,7 +135,7 @@ export type Reading = {
  */
 export type Confirmation = {
     /**
-     * The entries that are no longer this replica's.
+     * The started changes that another replica may have received.
      */
     disowned: Entry[];
     /**
