@@ -173,7 +173,8 @@ func (p *policy) mayBeBroken(e *entry, now time.Time) bool {
 		return false
 	}
 	isSerious := e.failures >= p.maxAttempts || now.Sub(p.streak.beganAt) >= p.retryDelay
-	endsTurn := p.streak.attempts > 1 && e.failures%failuresPerTurn == 1
+	isPersistent := p.streak.attempts > failuresPerTurn // not just a few invalid documents
+	endsTurn := isPersistent && e.failures%failuresPerTurn == 1
 	return !p.hasSucceeded || (isSerious && endsTurn)
 }
 

@@ -161,3 +161,15 @@ def test_only_the_change_that_kills_the_process_is_given_up(settings):
     world.handler = handler
     world.finish()
     assert (world.seqs("given up"), world.seqs("kills").count(5)) == ([5], 3)
+
+
+@pytest.mark.parametrize("settings", _WINDOWS)
+def test_a_few_invalid_documents_do_not_hand_the_work_to_a_broken_replica(settings):
+    """The broken replica would find nobody waiting, and give up valid changes."""
+    world = _working(settings, max_attempts=1)
+    healthy, world.size, invalid = world.owner, 2, range(_FIRST, _FIRST + 5)
+    world.fail_if(lambda it: it.replica is not healthy or it.seqs[0] in invalid)
+    for key in range(12):
+        world.publish([key])
+        world.run(1)
+    assert world.seqs("given up") == [*invalid]

@@ -178,7 +178,8 @@ export class Policy {
     if (!streak) return false;
     const isLast = entry.failures >= this.#maxAttempts;
     const isSerious = isLast || nowMs >= streak.beganAtMs + this.#retryDelayMs;
-    const endsTurn = streak.attempts > 1 && entry.failures % FAILURES_PER_TURN === 1;
+    const isPersistent = streak.attempts > FAILURES_PER_TURN; // not just a few invalid documents
+    const endsTurn = isPersistent && entry.failures % FAILURES_PER_TURN === 1;
     return !this.#hasSucceeded || (isSerious && endsTurn);
   }
 

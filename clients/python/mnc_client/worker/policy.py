@@ -141,7 +141,8 @@ class Policy:
             return False
         is_last = entry.failures >= self._max_attempts
         is_serious = is_last or now_s >= streak.began_at_s + self._retry_delay_s
-        ends_turn = streak.attempts > 1 and entry.failures % _FAILURES_PER_TURN == 1
+        is_persistent = streak.attempts > _FAILURES_PER_TURN  # not just a few invalid documents
+        ends_turn = is_persistent and entry.failures % _FAILURES_PER_TURN == 1
         return not self._has_succeeded or (is_serious and ends_turn)
 
     def rest_s(self, now_s: float) -> float:
