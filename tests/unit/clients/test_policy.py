@@ -169,7 +169,7 @@ def test_a_few_invalid_documents_do_not_hand_the_work_to_a_broken_replica(settin
     world = _working(settings, max_attempts=1)
     healthy, world.size, invalid = world.owner, 2, range(_FIRST, _FIRST + 5)
     world.fail_if(lambda it: it.replica is not healthy or it.seqs[0] in invalid)
-    for key in range(12):
-        world.publish([key])
-        world.run(1)
+    for keys in ("a", "bcde", *"fghijklm"):
+        world.publish(keys)
+        world.run(10 if keys == "a" else 1)
     assert world.seqs("given up") == [*invalid]
