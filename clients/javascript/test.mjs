@@ -8,6 +8,7 @@ import { StreamState } from "./src/delivery.mjs";
 import { classify } from "./src/outage.mjs";
 import { formatPosition, parsePosition } from "./src/position.mjs";
 import { publicationIn } from "./src/publication.mjs";
+import "./test-inbox.mjs";
 import "./test-workers.mjs";
 
 const vectors = JSON.parse(readFileSync(new URL("../vectors.json", import.meta.url)));

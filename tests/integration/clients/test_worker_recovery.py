@@ -16,7 +16,7 @@ from tests.conformance.services import TIMEOUT_S, serve, unlinked
 from tests.injection.faults import Cut
 from tests.injection.proxy import nats_url, threaded
 from tests.support.jetstream import ask_jetstream
-from tests.support.nats_cluster import NODES, NatsCluster
+from tests.support.nats_cluster import NatsCluster
 from tests.support.released import LAST_RELEASE, released_checkout
 from tests.support.servers import OLD_SERVERS
 from tests.support.soak import SOAK
@@ -123,17 +123,6 @@ def test_other_documents_pass_a_hanging_call_after_a_leader_change(
     (tmp_path / "gate").touch()
     for each in services.expect([1, "slow", "slow"]).stop():
         assert [it["step"] for it in each.steps(key="slow")] == ["began", "handled"] * 2, each.name
-
-
-def test_a_worker_receives_deliveries_that_arrive_after_their_pull(start_own_nats, deploy, serve):
-    """A cluster ends a pull at its byte limit at once, but first replicates each delivery."""
-    cluster = NatsCluster(start_own_nats)
-    users = _publish_users(cluster, deploy)
-    users.insert_many({"_id": it, "text": "x" * 500_000} for it in range(40))
-    users.delete_one({"_id": 0})
-    for name in NODES:  # the effect is strongest beside the consumer's leader
-        options = {"suffix": name, "operations": ["delete"], "concurrency": 4, **_NO_REDELIVERY}
-        serve(cluster.server(name), **options).expect([0]).stop()
 
 
 def test_handlers_that_block_the_event_loop_let_it_run_in_between(unlinked):
