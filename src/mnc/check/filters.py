@@ -3,6 +3,7 @@
 from collections import Counter, defaultdict
 from collections.abc import Sequence
 from contextlib import suppress
+from functools import partial
 
 import trio
 
@@ -13,7 +14,7 @@ from mnc.errors import Reason, SourceError
 from mnc.formatting import format_names
 from mnc.model import WRITES, Namespace
 from mnc.mongo.connection.client import MongoConnection
-from mnc.mongo.read.filter_probes import (
+from mnc.mongo.filters.probes import (
     MAX_COLLECTIONS,
     AbsentPaths,
     find_absent_paths,
@@ -22,6 +23,7 @@ from mnc.mongo.read.filter_probes import (
     misses_sample,
     rejects_sample,
 )
+from mnc.mongo.read.discovery import watched_collections
 from mnc.problems import Kind
 
 _IF_NO_MATCH = (
@@ -40,7 +42,9 @@ async def check_filters(
             mistakes = [*await find_setting_mistakes(mongo, settings, watched)]
         with suppress(SourceError):
             entries = settings.mongo_watch_collections
-            mistakes += await find_exclusion_mistakes(mongo, settings, entries)
+            mistakes += await find_exclusion_mistakes(
+                partial(watched_collections, mongo), settings, entries
+            )
         with suppress(SourceError):
             paths = await find_absent_paths(mongo, settings, watched)
         with suppress(SourceError):

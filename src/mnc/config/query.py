@@ -1,6 +1,6 @@
 """Validate MONGO_QUERY, and find the fields on which its result depends. Pure.
 
-MongoDB evaluates the query (`mnc.mongo.read.query_filter`), but only when a document is written. So
+MongoDB evaluates the query (`mnc.mongo.filters.query`), but only when a document is written. So
 the result must depend on nothing but fields that the query names. That rules out an index, as for
 `$text`, the time, and JavaScript.
 """

@@ -6,6 +6,7 @@ Each part imports only those below it.
 | --- | --- |
 | `checkpoints` | the documents that `mnc` stores: checkpoints, requests and heartbeats |
 | `read` | change streams, the lookup of documents, snapshots, and collection names |
+| `filters` | queries, pipelines and the filter on names, and probes for their mistakes |
 | `connection` | the client, its options and logins, and errors |
 | `pymongo_internals` | every use of pymongo's private parts |
 | `decode` | raw BSON replies |

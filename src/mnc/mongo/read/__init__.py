@@ -7,11 +7,9 @@
 | `resuming_cursor` | a cursor that reopens itself, and its modes of reading |
 | `change_pipeline` | the stages with which that cursor is opened |
 | `cursor` | one cursor on the server, one reply at a time |
-| `name_filter` | the server-side filter on collection names |
 | `event_names` | events that name a collection which the filter didn't select |
 | `lookup_choice` | whether MongoDB or `mnc` looks up the documents of updates |
 | `update_lookup` | the documents of a reply's updates, added in bulk |
-| `query_filter` | MONGO_QUERY, which drops events or turns them into deletes |
 | `sharded_events` | corrections for the misleading events of a sharded cluster |
 | `shard_removals` | the detection of a removed shard |
 | `replaced_collections` | the updates of a collection whose name has gone to a view |

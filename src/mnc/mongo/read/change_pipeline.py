@@ -7,10 +7,9 @@ from bson.timestamp import Timestamp
 from mnc.config.change_streams import CaptureOptions
 from mnc.model import ClusterTime, ResumeToken
 from mnc.mongo.decode.decoding import Document
+from mnc.mongo.filters.pipeline import Stage, adapted_stages, passing
 from mnc.mongo.read import unreadable_events
-from mnc.mongo.read.cursor import Stage
 from mnc.mongo.read.sharded_events import ShardedEvents
-from mnc.mongo.read.user_pipeline import adapted_stages, passing
 
 StartOption = Mapping[str, object]
 """The option `startAfter` or `startAtOperationTime` of `$changeStream`; empty to start now."""

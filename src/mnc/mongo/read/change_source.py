@@ -25,6 +25,8 @@ from mnc.model import ALL_DATABASES, ClusterTime, Namespace, ResumeToken
 from mnc.mongo.connection import failures
 from mnc.mongo.connection.client import MongoConnection
 from mnc.mongo.connection.read_member import ReadMember
+from mnc.mongo.filters.names import FEW_NAMES, has_collection, is_among
+from mnc.mongo.filters.pipeline import Stage
 from mnc.mongo.read.change_pipeline import start_at, token_of
 from mnc.mongo.read.change_stream import (
     MongoChangeStream,
@@ -33,8 +35,7 @@ from mnc.mongo.read.change_stream import (
     check_not_in_future,
     close_in_thread,
 )
-from mnc.mongo.read.cursor import ChangeCursor, Stage
-from mnc.mongo.read.name_filter import FEW_NAMES, has_collection, is_among
+from mnc.mongo.read.cursor import ChangeCursor
 
 _T = TypeVar("_T")
 

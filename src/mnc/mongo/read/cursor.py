@@ -32,6 +32,7 @@ from mnc.mongo.connection.client import MongoConnection
 from mnc.mongo.connection.failures import ExplainedError
 from mnc.mongo.connection.read_member import Address, ReadMember
 from mnc.mongo.decode.decoding import Document, Events, Reply, decode, decode_reply
+from mnc.mongo.filters.pipeline import Stage
 from mnc.mongo.pymongo_internals.cursor_connection import CursorConnection, is_repeatable
 from mnc.mongo.read.event_names import EventNames
 
@@ -56,8 +57,6 @@ RAW: CodecOptions[RawDocument] = CodecOptions(
 """Codec options that keep documents as BSON. Reading any field of such a document decodes all of
 its top-level fields, so the options must accept dates outside the years 1 to 9999, and invalid
 UTF-8."""
-
-Stage = Mapping[str, object]
 
 
 @dataclass(slots=True, kw_only=True)

@@ -18,12 +18,12 @@ from mnc.config.change_streams import CaptureOptions
 from mnc.model import ALL_DATABASES, ClusterTime, Namespace, ResumeToken
 from mnc.mongo.connection.client import Client, MongoConnection
 from mnc.mongo.connection.failures import source_error
+from mnc.mongo.filters.names import NAME, has_collection, is_among, name_in
+from mnc.mongo.filters.pipeline import Stage
 from mnc.mongo.read.change_source import MongoChangeSource
 from mnc.mongo.read.change_stream import MongoChangeStream, StartAt
-from mnc.mongo.read.cursor import Stage
 from mnc.mongo.read.documents import collection_kinds
 from mnc.mongo.read.event_names import SELECTED_DATABASE
-from mnc.mongo.read.name_filter import NAME, has_collection, is_among, name_in
 
 _LISTED_TOGETHER = 16
 """How many databases one thread lists. A thread per database would cost more than the query."""

@@ -30,9 +30,10 @@ from mnc.mongo.connection import failures
 from mnc.mongo.connection.client import MongoConnection
 from mnc.mongo.connection.read_member import ReadMember
 from mnc.mongo.decode.decoding import Document
+from mnc.mongo.filters.pipeline import Stage
 from mnc.mongo.read import unreadable_events
 from mnc.mongo.read.change_pipeline import ChangePipeline, StartOption, token_of
-from mnc.mongo.read.cursor import ChangeCursor, CursorReply, Stage
+from mnc.mongo.read.cursor import ChangeCursor, CursorReply
 from mnc.mongo.read.event_recovery import EventRecovery
 from mnc.mongo.read.shard_removals import ShardRemovals
 from mnc.mongo.read.sharded_events import ShardedEvents

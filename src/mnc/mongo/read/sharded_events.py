@@ -49,11 +49,11 @@ from mnc.mongo.connection.failures import (
 )
 from mnc.mongo.connection.read_member import ReadMember
 from mnc.mongo.decode.decoding import Document, Events, decode
-from mnc.mongo.read.cursor import RAW, ChangeCursor, CursorReply, RawDocument, Stage
+from mnc.mongo.filters.pipeline import Stage, adapted_stages, passing
+from mnc.mongo.read.cursor import RAW, ChangeCursor, CursorReply, RawDocument
 from mnc.mongo.read.document_lookup import DocumentLookup, RawId, Target, id_of
 from mnc.mongo.read.paging import ResultTooLargeError, read_all
 from mnc.mongo.read.unreadable_events import LARGE_FIELDS
-from mnc.mongo.read.user_pipeline import adapted_stages, passing
 
 _Event = dict[str, Any]
 """The top-level fields of an event. Its documents are RawDocuments, so their bytes don't change."""

@@ -39,7 +39,8 @@ from mnc.model import ChangeEvent, ResumeToken
 from mnc.mongo.connection.client import MongoConnection
 from mnc.mongo.connection.failures import TOO_LARGE
 from mnc.mongo.decode.decoding import Document, Events
-from mnc.mongo.read.cursor import ChangeCursor, CursorReply, Stage
+from mnc.mongo.filters.pipeline import Stage
+from mnc.mongo.read.cursor import ChangeCursor, CursorReply
 
 _SECOND: Final = 2**32
 """This module treats a cluster time as one integer, in which a second has this many increments."""

@@ -43,7 +43,8 @@ from mnc.mongo.connection.client import MongoConnection
 from mnc.mongo.connection.read_member import ReadMember
 from mnc.mongo.decode.decoding import Events
 from mnc.mongo.decode.incremental_decoder import Span
-from mnc.mongo.read.cursor import CursorReply, Stage
+from mnc.mongo.filters.pipeline import Stage
+from mnc.mongo.read.cursor import CursorReply
 from mnc.mongo.read.document_lookup import CannotLookUpError, DocumentLookup, RawId, Target, id_of
 from mnc.mongo.read.lookup_choice import LookupChoice, Workload
 from mnc.mongo.read.paging import ResultTooLargeError

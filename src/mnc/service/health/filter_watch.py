@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Final
 
 import structlog
@@ -17,12 +18,12 @@ from mnc.config.filter_mistakes import (
 from mnc.errors import Reason, SourceError
 from mnc.model import Namespace
 from mnc.mongo.connection.client import MongoConnection
-from mnc.mongo.read.discovery import watched_collections
-from mnc.mongo.read.filter_probes import (
+from mnc.mongo.filters.probes import (
     find_absent_paths,
     find_exclusion_mistakes,
     find_setting_mistakes,
 )
+from mnc.mongo.read.discovery import watched_collections
 from mnc.problems import Kind, Problem
 
 _POLL_S: Final = 5.0
@@ -67,7 +68,9 @@ class FilterWatch:
 
     async def _check(self, entries: Sequence[str]) -> None:
         mongo, settings = self._mongo, self._settings
-        self._of_exclusions = await find_exclusion_mistakes(mongo, settings, entries)
+        self._of_exclusions = await find_exclusion_mistakes(
+            partial(watched_collections, mongo), settings, entries
+        )
         self._log(*self._of_exclusions)
         has_paths = any(any(listed_paths(own)) for own in settings.for_sections)
         if has_paths and (self._of_paths or entries != self._sampled):

@@ -47,7 +47,7 @@ from mnc.mongo.connection.client import MongoConnection
 from mnc.mongo.connection.read_member import ReadMember
 from mnc.mongo.decode.decoding import Document, Events
 from mnc.mongo.decode.incremental_decoder import Span, as_document, elements
-from mnc.mongo.read.cursor import CursorReply, Stage
+from mnc.mongo.filters.pipeline import Stage
 
 _AFTER: Final = "fullDocument"
 _BEFORE: Final = "fullDocumentBeforeChange"
@@ -100,15 +100,15 @@ class QueryFilter:
         """Have MongoDB validate the query."""
         self._ask(Events.of([]), _SIMPLE)
 
-    def apply(self, reply: CursorReply) -> Events | Sequence[ChangeEvent]:
+    def apply(self, read: Events | Sequence[ChangeEvent]) -> Events | Sequence[ChangeEvent]:
         """Return the events of a reply that are to be published."""
-        events = reply.events
+        events = read
         if not events:
             return events
         if not isinstance(events, Events):
             events = Events.of([bson.encode(it) for it in events])
         if not (rewrites := self._judge(events)):
-            return reply.events
+            return read
         raws = list(events.raws())
         for index, rewrite in rewrites.items():
             raws[index] = rewrite(raws[index])

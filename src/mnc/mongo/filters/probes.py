@@ -1,7 +1,7 @@
 """Compare the filters in the settings with MongoDB's collections, and with sampled documents."""
 
 from collections import Counter
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from functools import partial
 from itertools import islice, product
 from typing import Final, NamedTuple
@@ -21,9 +21,9 @@ from mnc.config.filter_mistakes import (
 from mnc.errors import Reason
 from mnc.model import WRITES, Namespace
 from mnc.mongo.connection.client import MongoConnection
-from mnc.mongo.read.cursor import Stage
-from mnc.mongo.read.discovery import watched_collections
-from mnc.mongo.read.user_pipeline import adapted_stages
+from mnc.mongo.filters.pipeline import Stage, adapted_stages
+
+ListCollections = Callable[[Selections], Awaitable[Sequence[Namespace]]]
 
 MAX_COLLECTIONS: Final = 20
 """How many collections to sample for one path or pipeline."""
@@ -48,7 +48,7 @@ async def find_setting_mistakes(
 
 
 async def find_exclusion_mistakes(
-    connection: MongoConnection, settings: Settings, entries: Sequence[str]
+    list_collections: ListCollections, settings: Settings, entries: Sequence[str]
 ) -> Sequence[Reason]:
     """Check the sections, and `entries` of MONGO_WATCH_COLLECTIONS. Raises SourceError."""
     lists = {"MONGO_WATCH_COLLECTIONS": entries}
@@ -57,7 +57,7 @@ async def find_exclusion_mistakes(
         return ()
     home = settings.mongo_database
     unrestricted = Selections.of((it for it in entries if not it.startswith("!")), home=home)
-    candidates = await watched_collections(connection, unrestricted)
+    candidates = await list_collections(unrestricted)
 
     def compare() -> Sequence[Reason]:
         find = partial(exclusion_mistakes, candidates=candidates, home=home)

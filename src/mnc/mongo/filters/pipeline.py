@@ -18,8 +18,9 @@ from typing import Any, Final
 from mnc.config import pipeline_stages
 from mnc.config.aggregation_pipeline import DOCUMENT_FIELDS
 from mnc.model import DOCUMENT_OPERATIONS, ENDINGS
-from mnc.mongo.read.cursor import Stage
-from mnc.mongo.read.lenient_expression import lenient
+from mnc.mongo.filters.lenient_expression import lenient
+
+Stage = Mapping[str, object]
 
 _OPERATIONS: Final = sorted(DOCUMENT_OPERATIONS)
 _IS_ABOUT_DOCUMENT: Final = {"$in": ["$operationType", _OPERATIONS]}

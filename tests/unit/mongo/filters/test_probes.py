@@ -1,7 +1,7 @@
 """`mnc check` finds typos in the list of fields to hide, however many collections are watched."""
 
 from mnc.model import Namespace
-from mnc.mongo.read.filter_probes import find_fields
+from mnc.mongo.filters.probes import find_fields
 
 
 class _Collections:
