@@ -28,7 +28,6 @@ from functools import lru_cache
 from typing import Any, Final, NamedTuple
 
 import bson
-import pymongo
 from bson.raw_bson import RawBSONDocument
 from pymongo.database import Database
 from pymongo.errors import OperationFailure
@@ -57,8 +56,6 @@ _INDEX: Final = "_mncIndex"
 
 _COMMAND_BYTES: Final = 8 * 1024 * 1024
 """The most bytes of events in one command, well below MongoDB's limit of 16 MiB."""
-
-_TIMEOUT_S: Final = 60
 
 _Collation = tuple[tuple[str, object], ...]
 _SIMPLE: Final[_Collation] = (("locale", "simple"),)
@@ -198,7 +195,7 @@ class QueryFilter:
 
     @contextmanager
     def _calling(self, database: str) -> Iterator[Database[Document]]:
-        with pymongo.timeout(_TIMEOUT_S), self._connection.explaining():
+        with self._connection.explaining():
             yield self._connection.client[database]
 
 
