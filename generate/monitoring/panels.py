@@ -49,6 +49,16 @@ ROWS: Mapping[str, Sequence[Panel]] = {
             "ops",
             [Rate(metric="mnc_events_published", by=(*LANE, "operation"))],
         ),
+        Panel(
+            "Events dropped by the query",
+            "ops",
+            [Rate(metric="mnc_events_dropped_by_query", by=LANE)],
+        ),
+        Panel(
+            "Filters",
+            "short",
+            [Level(metric="mnc_lane_filters", by=(*LANE, "setting"), over="sum")],
+        ),
         Panel("Events checkpointed", "ops", [Rate(metric="mnc_events_checkpointed", by=LANE)]),
         Panel("Checkpoint writes", "ops", [Rate(metric="mnc_checkpoints_written", by=LANE)]),
         Panel(

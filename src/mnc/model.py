@@ -327,3 +327,11 @@ class GroupRecord:
     """The founding voters. Empty, like `state`, if a running group has restored its lost record."""
     state: bytes
     """The encoded initial state of the replicated state machine."""
+
+
+class QueryEvidence(NamedTuple):
+    """What a collection's events have shown about MONGO_QUERY."""
+
+    has_matched: bool = False
+    dropped: bytes | None = None
+    """Until the query has matched, the queried fields of one document that it dropped, as BSON."""

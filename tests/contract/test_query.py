@@ -1,6 +1,7 @@
 """MONGO_QUERY selects the same documents as `find`, and reports those that stop matching."""
 
 import json
+from collections import Counter
 
 import pytest
 import trio
@@ -187,3 +188,20 @@ async def test_a_query_error_names_the_setting_and_reveals_no_document_content(
     with pytest.raises(PipelineRefusedError, match=message) as caught:
         await _changes(mongo_with(query=query), lambda it: it.insert_one({"a": "secret"}), count=1)
     assert "secret" not in str(caught.value)
+
+
+async def test_dropped_events_are_counted_by_collection_and_only_after_its_position(mongo_with):
+    """A reader that goes back for one collection reads the other collections' events again."""
+    mongo = mongo_with(query=_PAID)
+    start = await mongo.source.current_token()
+    mongo.database.users.insert_many({"status": "new"} for _ in range(3))
+    middle = await mongo.source.current_token()
+    mongo.database.users.insert_many({"status": "new"} for _ in range(2))
+    mongo.database.orders.insert_many([{"status": "new"}, {"status": "paid"}])
+    counts, matched = Counter(), set()
+    async with opened(mongo.source, ["users", "orders"], StartAt(start.cluster_time)) as stream:
+        while not matched:
+            for it, outcome in (await stream.next_reply(batch_size=100)).outcomes.items():
+                counts[it.collection] += outcome.dropped_after(middle)
+                matched |= {it.collection} if outcome.has_matched else set()
+    assert (counts, matched) == ({"users": 2, "orders": 1}, {"orders"})

@@ -29,6 +29,7 @@ DEPLOYMENT = {
     "make_stream": False,
     "HTTP_ADMIN_TOKEN": _ADMIN_TOKEN,
     "HTTP_SHOW_DOCUMENTS": "true",
+    "MONGO_QUERY": '{"deletedAt": null}',
     "NATS_OVERSIZE": "deadletter",
     "NATS_STREAM_MAX_AGE": "7d",
     "NATS_STREAM_MAX_BYTES": "100MiB",

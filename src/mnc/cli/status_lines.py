@@ -78,6 +78,7 @@ def sections(status: Status, reasons: Sequence[str]) -> Iterator[Section]:
     ]
     yield Section("problems", ("severity", "code", "collections", "problem", "remedy"), problems)
     yield worker_section(status)
+    yield filter_section((*own, *others), home)
 
 
 def all_collections(status: Status) -> Sequence[CollectionStatus]:
@@ -96,6 +97,17 @@ def time_left_cell(seconds: int | None) -> str:
     if seconds is None:
         return "-"
     return format_duration(seconds) if seconds else "0 s"
+
+
+def filter_section(collections: Iterable[CollectionStatus], home: str) -> Section:
+    """Return a row for each filter of each collection. Only a query counts what it drops."""
+    rows = []
+    for it in collections:
+        for setting, value in it.get("filters", {}).items():
+            count = it.get("events_dropped_by_query") if setting == "MONGO_QUERY" else None
+            dropped = "-" if count is None else f"{count:,}"
+            rows.append((without_home(it["collection"], home), setting, dropped, value))
+    return Section("filters", ("collection", "setting", "dropped", "value"), rows)
 
 
 def consumer_section(status: Status) -> Section:

@@ -16,6 +16,7 @@ from mnc.cli.status_lines import (
     cluster_sections,
     collection_cells,
     consumer_section,
+    filter_section,
     instance_facts,
     stream_section,
     subjects_cell,
@@ -67,6 +68,7 @@ def terminal_status(
         Section("summary", ("", ""), list(_summary(status, collections))),
         _cut(_collections(status, collections), shows_all=shows_all),
         _cut(workers if workers.rows else consumer_section(status), shows_all=shows_all),
+        _cut(filter_section(collections, status.get("database", "")), shows_all=shows_all),
         _streams(status),
         Section("instance", ("", ""), list(_instance(status, shows_raft=shows_raft))),
     ]

@@ -6,6 +6,7 @@ the result must depend on nothing but fields that the query names. That rules ou
 """
 
 import json
+import re
 from collections.abc import Iterator, Mapping
 from itertools import takewhile
 from typing import Final
@@ -43,6 +44,11 @@ _FIELD_OPERATORS: Final = frozenset(
 
 def check_query(text: str) -> str:
     """Check a query, and return its normalized text. Raises ValueError."""
+    if re.search(r'[{,]\s*""\s*:', text):
+        raise ValueError(
+            "a key is empty, probably because an operator such as $ne was taken for a variable: "
+            "write $$ne in a Compose file, and use single quotes in a shell or an env_file"
+        )
     queried_paths(text)
     return json.dumps(json.loads(text), separators=(",", ":"), ensure_ascii=False)
 
@@ -57,6 +63,16 @@ def queried_paths(text: str) -> tuple[str, ...]:
         first, *others = path.split(".")
         paths.add(".".join([first, *takewhile(lambda it: not it.isdecimal(), others)]))
     return tuple(sorted(paths))
+
+
+def state_paths(text: str) -> Iterator[str]:
+    """Yield the fields by which a document may enter a query's result and leave it again.
+
+    An id never changes, and a flag such as `deletedAt` is usually set once, to end a match.
+    """
+    for name, condition in parse_query(text).items():
+        if condition not in (None, {"$exists": False}, {"$ne": True}):
+            yield from (it for it in _in_query({name: condition}) if it.split(".")[0] != "_id")
 
 
 def _in_query(query: Mapping[str, object]) -> Iterator[str]:

@@ -23,6 +23,14 @@ class CollectionMetrics:
         lane_histogram = partial(Family, "histogram", zero_for=self._counting)
         lane_gauge = partial(Family, "gauge", zero_for=self.owned)
         self.captured = lane_counter("mnc_events_captured", "Change events read from MongoDB.")
+        self.dropped_by_query = Family(
+            "counter",
+            "mnc_events_dropped_by_query",
+            "Change events that MONGO_QUERY has dropped; they don't count as captured.",
+        )
+        self.filters = lane_gauge(
+            "mnc_lane_filters", "1 for each setting that filters the collection.", "setting"
+        )
         self.incomplete = lane_counter(
             "mnc_events_incomplete",
             "Change events whose document is missing or not exact, by field and reason.",

@@ -78,7 +78,11 @@ class CollectionStatus(TypedDict):
     events_published: NotRequired[int]
     events_checkpointed: NotRequired[int]
     events_dead_lettered: NotRequired[int]
-    """The four `events_*` counters start at 0 when the owner takes over the collection."""
+    """The `events_*` counters start at 0 when the owner takes over the collection."""
+    events_dropped_by_query: NotRequired[int]
+    """Missing without MONGO_QUERY."""
+    filters: NotRequired[dict[str, str]]
+    """The owner's settings that filter the collection; see `mnc.config.filter_summary`."""
     dead_letters: NotRequired[int | None]
     """How many dead letters are in the stream now; None if that is unknown."""
     lag_s: NotRequired[float | None]

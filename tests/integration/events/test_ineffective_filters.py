@@ -3,6 +3,7 @@
 import json
 from datetime import UTC, datetime
 
+from tests.support.leaks import CANARY
 from tests.support.waiting import wait_until
 
 
@@ -98,3 +99,37 @@ def test_filter_mistakes_that_depend_on_the_data_are_reported_by_check_preview_a
     assert named_in(deployment.run("check").stdout) == expected
     assert named_in(deployment.run("preview").stderr) == expected
     wait_until(lambda: named_in(connector.get("/status").text) == expected, what="the problems")
+
+
+def test_a_query_that_is_meant_for_another_collection_is_shown_and_reported(deploy):
+    """The outbox is always empty, so only its events can show that the query doesn't fit."""
+    deployment = deploy(
+        collections=["orders", "users", "outbox"], MONGO_QUERY=json.dumps({"status": CANARY})
+    )
+    db = deployment.db
+    db.orders.insert_one({"status": "new"})
+    db.users.insert_one({"name": CANARY})
+    db.create_collection("outbox")
+    checked = deployment.run("check")
+    assert checked.returncode == 0
+    assert "of users, because the documents lack the field status" in checked.stdout
+    assert "MONGO_FULL_DOCUMENT=required" in checked.stdout
+    connector = deployment.start_ready()
+    with db.client.start_session() as session, session.start_transaction():
+        db.outbox.insert_many([{"body": CANARY} for _ in range(3)], session=session)
+        db.outbox.delete_many({}, session=session)
+
+    def reported():
+        found = connector.get("/status").json()["collections"]
+        return {it["collection"].split(".")[1] for it in found if "filter_ineffective" in str(it)}
+
+    wait_until(lambda: reported() == {"users", "outbox"}, what="the problems")
+    assert connector.get("/readyz").is_success
+    assert "MONGO_FULL_DOCUMENT=required" in str(connector.log("settings.misread"))
+    db.outbox.insert_one({"status": CANARY})
+    wait_until(lambda: reported() == {"users"}, what="the end of the outbox's problem")
+    status = deployment.run("status", "--url", str(connector.get("/status").url)).stdout
+    assert 'filters\toutbox\tMONGO_QUERY\t3\t{"status":"…"}' in status
+    metrics, labels = connector.get("/metrics").text, f'collection="outbox",database="{db.name}"'
+    assert f"mnc_events_dropped_by_query_total{{{labels}}} 3" in metrics
+    assert f'mnc_lane_filters{{{labels},setting="MONGO_QUERY"}} 1' in metrics

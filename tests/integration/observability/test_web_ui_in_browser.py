@@ -103,13 +103,15 @@ def serving(probes, **parts):
 
 def test_a_healthy_instance_shows_its_collections_and_latest_events(open_tab):
     """By default, events are listed without their documents."""
-    probes = FakeProbes(lanes=[collection("shop.orders"), collection("shop.stock", lag_s=0.5)])
+    orders = collection("shop.orders", filters={"MONGO_QUERY": "<b>"}, events_dropped_by_query=1200)
+    probes = FakeProbes(lanes=[orders, collection("shop.stock", lag_s=0.5)])
     with serving(probes, events=FakeEvents()) as url:
         tab = open_tab(url)
         tab.sees("Healthy")
         tab.sees("single instance")
         assert tab.texts("tbody tr .name") == ["shop.orders", "shop.stock"]
         assert tab.texts("tbody tr .lag") == ["12 ms", "500 ms"]
+        tab.sees("MONGO_QUERY=<b>, 1,200 events dropped")
         assert tab.texts("#stored li")[0].split()[1:] == ["update", "shop.stock"]
         assert tab.texts("#stored details") == []
 

@@ -20,6 +20,9 @@ from mnc.config.query import queried_paths
         ({"$expr": {"$lt": [{"$rand": {}}, 0.5]}}, {}, "$rand is not"),
         ({"$expr": {"$bsonSize": "$$ROOT"}}, {}, "$$ROOT is not"),
         ({"$jsonSchema": {"maxProperties": 1}}, {}, "with maxProperties"),
+        ({"a": {"": True}}, {}, "write $$ne"),
+        ({"": [{"a": 1}]}, {}, "write $$ne"),
+        ('{"a": {"": 1, "": 5}}', {}, "write $$ne"),
         ({"a": 1}, {"mongo_full_document": "off"}, "MONGO_FULL_DOCUMENT"),
         ({"a.b": 1}, {"mongo_pipeline": [{"$unset": "fullDocument.a"}]}, "changes fullDocument.a"),
     ],
@@ -48,3 +51,8 @@ def test_all_fields_that_a_query_depends_on_are_extracted():
         "$jsonSchema": {"anyOf": [{"required": ["g"]}, {"not": {"properties": {"h": {}}}}]},
     }
     assert queried_paths(json.dumps(query)) == ("a.b", *"cdefgh")
+
+
+def test_text_that_resembles_an_empty_key_is_accepted():
+    query = {"a": ["", '{"": 1}'], ',"': ""}
+    assert json.loads(watching("users", mongo_query=query).mongo_query) == query

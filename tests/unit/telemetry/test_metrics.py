@@ -25,6 +25,8 @@ _LANE = {"database", "collection"}
 
 _INTERFACE = {
     "mnc_build": ("gauge", {"version"}),
+    "mnc_events_dropped_by_query": ("counter", _LANE),
+    "mnc_lane_filters": ("gauge", {*_LANE, "setting"}),
     "mnc_events_captured": ("counter", _LANE),
     "mnc_events_published": ("counter", {*_LANE, "operation"}),
     "mnc_events_dead_lettered": ("counter", {*_LANE, "kind"}),
@@ -104,6 +106,7 @@ def _exercised():
     lifecycle = Lifecycle(NAMESPACE)
     lane = LaneTelemetry(lifecycle, metrics)
     lifecycle.enter(Capturing())
+    lane.show_filters({"MONGO_QUERY": "{}"})
     lane.captured(3)
     lane.waited(0.5)
     lane.lifecycle.untold("drop", 1)

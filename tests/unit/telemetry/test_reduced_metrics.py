@@ -151,3 +151,17 @@ async def test_every_published_batch_is_counted_in_exactly_one_series(seed, monk
         await trio.sleep(choose.choice([15, 200]))
     scrape()
     assert increase == batches
+
+
+@virtual_time
+async def test_filters_are_totals_of_the_present_collections():
+    instance = Instance(is_reduced=True)
+    for name in ("users", "orders"):
+        instance.open(name)
+    for lane in instance.telemetries.current():
+        lane.show_filters({"MONGO_QUERY": "{}"})
+        lane.dropped(3)
+    assert _scrape(instance)["mnc_lane_filters"] == {"": 2}
+    instance.telemetries.close(lane.lifecycle.namespace)
+    assert _scrape(instance)["mnc_lane_filters"] == {"": 1}
+    assert _scrape(instance)["mnc_events_dropped_by_query_total"] == {"": 6}

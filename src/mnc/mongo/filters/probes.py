@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 import trio
 from pymongo.errors import OperationFailure
 
-from mnc.config import Selections, Settings, parse_query
+from mnc.config import Selections, Settings
 from mnc.config.filter_mistakes import (
     doubtful_paths,
     doubtful_update_tests,
@@ -19,16 +19,15 @@ from mnc.config.filter_mistakes import (
     updated_paths,
 )
 from mnc.errors import Reason
-from mnc.model import WRITES, Namespace
+from mnc.model import Namespace
 from mnc.mongo.connection.client import MongoConnection
-from mnc.mongo.filters.pipeline import Stage, adapted_stages
 
 ListCollections = Callable[[Selections], Awaitable[Sequence[Namespace]]]
 
 MAX_COLLECTIONS: Final = 20
 """How many collections to sample for one path or pipeline."""
 
-_SAMPLE: Final = {"$sample": {"size": 1000}}
+SAMPLE: Final = {"$sample": {"size": 1000}}
 """Reading all documents could take hours."""
 
 
@@ -41,7 +40,10 @@ async def find_setting_mistakes(
         if doubts := doubtful_update_tests(own):
             alike = (it for it in watched if settings.for_collection(it) == own)
             for namespace, (path, kind) in product(islice(alike, MAX_COLLECTIONS), doubts):
-                has, reason = partial(_has, connection, namespace, path, kind), doubts[path, kind]
+                has, reason = (
+                    partial(_has, connection, namespace, path, kind),
+                    doubts[path, kind],
+                )
                 if reason not in found and await connection.ask_source(has) is True:
                     found.append(reason)
     return found
@@ -137,7 +139,7 @@ def _has(
     Returns None if no query can name its path.
     """
     stages: Sequence[Mapping[str, object]] = [
-        _SAMPLE,
+        SAMPLE,
         {"$match": {path: {"$type": kind} if kind else {"$exists": True}}},
         {"$limit": 1},
         {"$project": {"_id": 1}},
@@ -149,49 +151,3 @@ def _has(
         if error.code not in _INVALID_PATH:
             raise
         return None
-
-
-def misses_sample(connection: MongoConnection, namespace: Namespace, query: str) -> bool:
-    """Return whether a collection has documents, and none in a sample matches a query.
-
-    Blocking. Raises PyMongoError.
-    """
-    stages = [_SAMPLE, {"$match": parse_query(query)}, {"$limit": 1}, {"$project": {"_id": 1}}]
-    reply = connection.read(namespace, "aggregate", pipeline=stages, cursor={})
-    return not reply["cursor"]["firstBatch"] and bool(_has(connection, namespace, "_id"))
-
-
-def rejects_sample(
-    connection: MongoConnection, namespace: Namespace, pipeline: str, operations: Collection[str]
-) -> bool:
-    """Return whether a collection has documents, and none in a sample passes as any operation.
-
-    Each change is simulated as one that has just set all fields. Blocking. Raises PyMongoError.
-    """
-
-    def only_in(value: object, *names: str) -> object:
-        return {"$cond": [{"$in": ["$operation", names]}, value, "$$REMOVE"]}
-
-    update = {"updatedFields": "$document", "removedFields": [], "truncatedArrays": []}
-    event = {
-        "operationType": "$operation",
-        "ns": {"$literal": {"db": namespace.database, "coll": namespace.collection}},
-        "documentKey": {"_id": "$_id"},
-        "fullDocument": only_in("$document", "read", "insert", "update", "replace"),
-        "fullDocumentBeforeChange": only_in("$document", "update", "replace", "delete"),
-        "updateDescription": only_in(update, "update"),
-        "wallTime": only_in("$$NOW", *WRITES),
-        "clusterTime": only_in("$$CLUSTER_TIME", *WRITES),
-    }
-    stages: Sequence[Stage] = [
-        _SAMPLE,
-        {"$project": {"document": "$$ROOT", "operation": sorted(operations)}},
-        {"$unwind": "$operation"},
-        {"$replaceWith": event},
-        *adapted_stages(pipeline),
-        {"$limit": 1},
-        {"$project": {"operationType": 1}},
-    ]
-    simple = {"locale": "simple"}  # as in a change stream
-    reply = connection.read(namespace, "aggregate", pipeline=stages, cursor={}, collation=simple)
-    return not reply["cursor"]["firstBatch"] and bool(_has(connection, namespace, "_id"))

@@ -21,9 +21,11 @@ document that is at least as new as that write, and one that ends a match is nev
 consumers converge on `find(query)`, although lookups and snapshots run ahead of the events.
 """
 
+from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from dataclasses import dataclass
 from functools import lru_cache
 from typing import Any, Final, NamedTuple
 
@@ -40,7 +42,7 @@ from mnc.config.update_filter import UpdateFilter
 from mnc.encode.event import UNMATCHED_ELEMENT
 from mnc.encode.plan import EMPTY
 from mnc.encode.raw_events import edit_fields
-from mnc.model import CACHED_COLLECTIONS, WRITES, ChangeEvent, Namespace
+from mnc.model import CACHED_COLLECTIONS, WRITES, ChangeEvent, Namespace, QueryEvidence, ResumeToken
 from mnc.mongo.connection import failures
 from mnc.mongo.connection.client import MongoConnection
 from mnc.mongo.connection.read_member import ReadMember
@@ -56,6 +58,9 @@ _INDEX: Final = "_mncIndex"
 
 _COMMAND_BYTES: Final = 8 * 1024 * 1024
 """The most bytes of events in one command, well below MongoDB's limit of 16 MiB."""
+
+_EXAMPLE_BYTES: Final = 1024
+"""The limit for the dropped document that each of thousands of collections may keep."""
 
 _Collation = tuple[tuple[str, object], ...]
 _SIMPLE: Final[_Collation] = (("locale", "simple"),)
@@ -79,6 +84,48 @@ class _Answer(NamedTuple):
     deletes: set[int]
 
 
+@dataclass(slots=True)
+class Outcome:
+    """What the query has made of one collection's events in a reply."""
+
+    paths: Sequence[str]
+    """The fields that the query reads."""
+    has_matched: bool
+    dropped: Sequence[bytes]
+    """The dropped events, in order."""
+
+    def dropped_after(self, token: ResumeToken) -> int:
+        """Count the dropped events that are later than `token`, and so not read a second time."""
+        if not self.dropped or _token_data(self.dropped[0]) > token.data:
+            return len(self.dropped)
+        return len(self.dropped) - bisect_right(self.dropped, token.data, key=_token_data)
+
+    def added_to(self, known: QueryEvidence) -> QueryEvidence:
+        """Return the evidence after these events."""
+        if self.has_matched:
+            return QueryEvidence(has_matched=True)
+        if known.has_matched or known.dropped or not self.dropped:
+            return known
+        _, document = _queried_part(_fields(self.dropped[0]), _AFTER, self.paths)
+        return QueryEvidence(dropped=document) if 0 < len(document) <= _EXAMPLE_BYTES else known
+
+
+class Filtered(NamedTuple):
+    """A reply's events that are to be published, and the outcome for each collection."""
+
+    events: Events | Sequence[ChangeEvent]
+    outcomes: Mapping[Namespace, Outcome]
+
+
+class _Verdict(NamedTuple):
+    """What happens to some events, by their indexes."""
+
+    rewrites: dict[int, _Rewrite]
+    """For each event that doesn't stay as it is."""
+    groups: list[tuple[Namespace, bool, Sequence[int]]]
+    """All writes, by their collection and by whether they have a document."""
+
+
 class QueryFilter:
     """Filters the replies of one change stream. All methods raise PyMongoError."""
 
@@ -97,22 +144,34 @@ class QueryFilter:
         """Have MongoDB validate the query."""
         self._ask(Events.of([]), _SIMPLE)
 
-    def apply(self, read: Events | Sequence[ChangeEvent]) -> Events | Sequence[ChangeEvent]:
-        """Return the events of a reply that are to be published."""
-        events = read
-        if not events:
-            return events
-        if not isinstance(events, Events):
-            events = Events.of([bson.encode(it) for it in events])
-        if not (rewrites := self._judge(events)):
-            return read
+    def apply(self, read: Events | Sequence[ChangeEvent]) -> Filtered:
+        """Filter the events of a reply."""
+        if not read:
+            return Filtered(read, {})
+        events = read if isinstance(read, Events) else Events.of([*map(bson.encode, read)])
+        verdict = self._judge(events)
+        if not verdict.rewrites:
+            return Filtered(read, self._outcomes(verdict, ()))
         raws = list(events.raws())
-        for index, rewrite in rewrites.items():
+        outcomes = self._outcomes(verdict, raws)
+        for index, rewrite in verdict.rewrites.items():
             raws[index] = rewrite(raws[index])
-        return Events.of([*filter(None, raws)])
+        return Filtered(Events.of([*filter(None, raws)]), outcomes)
 
-    def _judge(self, events: Events, collation: _Collation | None = None) -> dict[int, _Rewrite]:
-        """Return a rewrite for the index of each event that doesn't stay as it is.
+    def _outcomes(self, verdict: _Verdict, raws: Sequence[bytes]) -> Mapping[Namespace, Outcome]:
+        rewrite_of = verdict.rewrites.get
+        matched, dropped = set[Namespace](), defaultdict[Namespace, list[int]](list)
+        for namespace, has_document, indexes in verdict.groups:
+            dropped[namespace] += [it for it in indexes if rewrite_of(it) is _drop]
+            if has_document and any(rewrite_of(it) not in (_drop, _as_removal) for it in indexes):
+                matched.add(namespace)
+        return {
+            it: Outcome(self._paths, it in matched, [raws[at] for at in sorted(indexes)])
+            for it, indexes in dropped.items()
+        }
+
+    def _judge(self, events: Events, collation: _Collation | None = None) -> _Verdict:
+        """Have MongoDB evaluate the query for these events.
 
         Few collections have a collation, so all events are first judged without one. The answer
         also tells their collections, and the events that need a collation are judged again.
@@ -121,35 +180,36 @@ class QueryFilter:
         if len(events.raw) > _COMMAND_BYTES:
             if half := len(events) // 2:
                 first = self._judge_some(events, range(half), collation)
-                return first | self._judge_some(events, range(half, len(events)), collation)
+                second = self._judge_some(events, range(half, len(events)), collation)
+                return _Verdict(first.rewrites | second.rewrites, first.groups + second.groups)
             parts = [Events.of([it]) for it in self._shortened(*events.raws())]
         results = [self._ask(part, collation or _SIMPLE) for part in parts]
-        rewrites = _rewrites(_read_answer(results))
+        rewrites, kinds = _rewrites(_read_answer(results)), results[0]["kinds"]
         if collation is None:
-            for own, indexes in self._collated(results[0]["kinds"]).items():
+            for own, indexes in self._collated(kinds).items():
                 for index in indexes:
                     rewrites.pop(index, None)
-                rewrites |= self._judge_some(events, indexes, own)
-        return rewrites
+                rewrites |= self._judge_some(events, indexes, own).rewrites
+        groups = [(_namespace(it), it["_id"]["after"] == "object", it["indexes"]) for it in kinds]
+        return _Verdict(rewrites, groups)
 
     def _judge_some(
         self, events: Events, indexes: Sequence[int], collation: _Collation | None
-    ) -> dict[int, _Rewrite]:
+    ) -> _Verdict:
         spans = events.spans()
         some = Events.of([events.raw[slice(*spans[index])] for index in indexes])
-        return {indexes[at]: rewrite for at, rewrite in self._judge(some, collation).items()}
+        rewrites, groups = self._judge(some, collation)
+        return _Verdict(
+            {indexes[at]: rewrite for at, rewrite in rewrites.items()},
+            [(it, has_document, [indexes[at] for at in own]) for it, has_document, own in groups],
+        )
 
     def _shortened(self, raw: bytes) -> Iterator[bytes]:
         """Yield a large event twice, each with the queried fields of one of its documents."""
         event = _fields(raw)
         head = b"".join(event.get(it, b"") for it in (b"_id", b"operationType", b"ns"))
-        wanted = {it.encode() for path in self._paths for it in (path, path.partition(".")[0])}
         for name in (_AFTER, _BEFORE):
-            type_and_name, end, document = event.get(name.encode(), b"").partition(b"\x00")
-            if type_and_name.startswith(b"\x03"):  # the BSON type of documents
-                fields = _fields(document)
-                document = as_document(b"".join(fields[it] for it in fields if it in wanted))
-            yield as_document(head + type_and_name + end + document)
+            yield as_document(b"".join((head, *_queried_part(event, name, self._paths))))
 
     def _ask(self, events: Events, collation: _Collation) -> Document:
         """Return the result of `_stages` for these events."""
@@ -173,8 +233,7 @@ class QueryFilter:
         """Return the indexes of the events whose collections have a collation."""
         found = defaultdict[_Collation, list[int]](list)
         for kind in kinds:
-            ns, uuid = kind["_id"]["ns"], kind["_id"]["uuid"]
-            if collation := self._collation_of(Namespace(ns["db"], ns["coll"]), uuid):
+            if collation := self._collation_of(_namespace(kind), kind["_id"]["uuid"]):
                 found[collation] += kind["indexes"]
         return found
 
@@ -244,6 +303,10 @@ def _stages(options: CaptureOptions) -> Sequence[Stage]:
     ]
 
 
+def _namespace(kind: Document) -> Namespace:
+    return Namespace(kind["_id"]["ns"]["db"], kind["_id"]["ns"]["coll"])
+
+
 def _read_answer(results: Sequence[Mapping[str, Any]]) -> _Answer:
     """Combine results of `_stages` that are about the same events."""
     answer = _Answer(set(), set(), set(), set())
@@ -289,6 +352,23 @@ def _without_pre_image(raw: bytes) -> bytes:
 
 
 # --- raw BSON ------------------------------------------------------------------------------------
+
+
+def _token_data(raw: bytes) -> str:
+    data: str = RawBSONDocument(raw)["_id"]["_data"]
+    return data
+
+
+def _queried_part(
+    event: Mapping[bytes, bytes], name: str, paths: Sequence[str]
+) -> tuple[bytes, bytes]:
+    """Return the head of an event's element, and its document with only the queried fields."""
+    wanted = {it.encode() for path in paths for it in (path, path.partition(".")[0])}
+    type_and_name, end, document = event.get(name.encode(), b"").partition(b"\x00")
+    if type_and_name.startswith(b"\x03"):  # the BSON type of documents
+        fields = _fields(document)
+        document = as_document(b"".join(fields[it] for it in fields if it in wanted))
+    return type_and_name + end, document
 
 
 def _literal(events: Events) -> RawBSONDocument:

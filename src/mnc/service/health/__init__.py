@@ -11,6 +11,7 @@
 | `loss_watch` | the recorded losses, and their automatic repair |
 | `dead_letter_watch` | the dead letters in the streams |
 | `filter_watch` | pipelines, exclusions and paths that can't have their intended effect |
+| `misfit_watch` | filters that pass nothing, because they don't fit a collection |
 | `peer_watch` | the settings and the problems of the other instances |
 
 `mnc.problems` defines the kinds of problems.

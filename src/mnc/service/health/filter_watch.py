@@ -13,6 +13,7 @@ from mnc.config.filter_mistakes import (
     doubtful_paths,
     doubtful_update_tests,
     listed_paths,
+    post_image_hints,
     setting_mistakes,
 )
 from mnc.errors import Reason, SourceError
@@ -56,7 +57,7 @@ class FilterWatch:
 
     async def run(self) -> None:
         """Run until cancelled."""
-        self._log(*self._of_settings)
+        self._log(*self._of_settings, *post_image_hints(self._settings))
         while True:
             entries, wait_s = self._entries(), _RETRY_S
             with suppress(SourceError):  # the lanes report it

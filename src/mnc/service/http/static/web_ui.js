@@ -217,6 +217,7 @@ function fillRow(row, status) {
   setTexts(row, {
     ".name": name,
     ".note": notes.filter(Boolean).join(", "),
+    ".filters": filtersText(status),
     ".owner": owner ? `on ${owner}` : "",
     ".state span": stateText(state, level, troubles),
     ".rate": recent ? `${rates.format(recent.per_s).toLowerCase()}/s` : "",
@@ -233,6 +234,13 @@ function fillRow(row, status) {
   const path = chart(recent?.counts ?? []);
   if (at("path").getAttribute("d") !== path) at("path").setAttribute("d", path);
   at(".actions button").setAttribute("aria-label", `Actions for ${name}`);
+}
+
+function filtersText({ filters = {}, events_dropped_by_query = 0 }) {
+  const dropped = (setting) => (setting === "MONGO_QUERY" ? `, ${count(events_dropped_by_query, "event")} dropped` : "");
+  return Object.entries(filters)
+    .map(([setting, value]) => `${setting}=${value}${dropped(setting)}`)
+    .join("\n");
 }
 
 // The state is "capturing" for as long as the change stream is open, even if nothing can be published.
