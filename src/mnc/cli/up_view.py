@@ -26,7 +26,6 @@ from mnc.tail.follow import Notice
 from mnc.tail.parsing import ShownEvent
 
 _TITLE = f"mnc {__version__}: MongoDB -> JetStream"
-STREAM = "cs"
 _REFRESH_INTERVAL_S = 0.1
 _RESTORE_S = 1.0
 
@@ -44,23 +43,30 @@ class Addresses(NamedTuple):
     """Shell lines to copy: exports of the settings, and commands to explore the servers."""
 
 
-def addresses_of(settings: Settings, http_port: int, data_dir: Path, token: str = "") -> Addresses:
+def addresses_of(
+    settings: Settings, http_port: int, data_dir: Path, token: str = "", file: Path | None = None
+) -> Addresses:
     """Return the addresses. With a `token`, the web UI's URL signs the user in."""
     mongo_uri = settings.mongo_uri.get_secret_value()
     nats_url = settings.nats_server_url.get_secret_value()
     by_name = {
         "MongoDB": mongo_uri,
-        "NATS": f"{nats_url}, stream {STREAM}",
+        "NATS": f"{nats_url}, stream {settings.nats_stream_name}",
         "HTTP": f"http://127.0.0.1:{http_port}/{token and f'#{token}'} in a browser",
         "data": str(data_dir),
     }
+    of_file = []
+    if file is not None:
+        path, database = map(shlex.quote, (str(file.absolute()), settings.mongo_database))
+        of_file = [f"export MNC_CONFIG={path} MONGO_DATABASE={database} RAFT_CLUSTER_SIZE=1"]
     commands = (
         f'export MONGO_URI="{mongo_uri}"',
         f"export MONGO_WATCH_COLLECTIONS={shlex.quote(','.join(settings.mongo_watch_collections))}",
         f"export NATS_SERVER_URL={nats_url} HTTP_PORT={http_port}",
+        *of_file,
         "mnc tail --from start --json",
         'mongosh "$MONGO_URI"',
-        f"nats --server {nats_url} stream view {STREAM}",
+        f"nats --server {nats_url} stream view {settings.nats_stream_name}",
     )
     return Addresses(by_name, commands)
 
