@@ -47,6 +47,7 @@ _FORMS: Mapping[str, Mapping[str, str]] = {
     "with a query": {"MONGO_QUERY": '{"deleted": {"$ne": true}}'},
     "with ignored updates": {"MONGO_IGNORE_UPDATES_OF": "lastSeen,updatedAt,__v"},
     "with CloudEvents headers": {"NATS_CLOUDEVENTS": "true"},
+    "with two header fields": {"NATS_HEADER_FIELDS": f"status,{_FIELD}"},
     "plain document": {"NATS_PAYLOAD": "document"},
     "plain document without a field": {"NATS_PAYLOAD": "document", "MONGO_EXCLUDE_FIELDS": _FIELD},
     "Debezium's envelope": {"NATS_PAYLOAD": "debezium"},

@@ -22,6 +22,7 @@ from tests.support.sanitizers import require_sanitizers
 
 from mnc.encode.defects import find_defects, missing_documents, with_defects
 from mnc.encode.event import Encoder
+from mnc.encode.header_fields import HeaderField
 from mnc.encode.hidden_fields import Exclude, Hash, HiddenFields, Redact
 from mnc.encode.payloads import payload_writer
 from mnc.encode.raw_events import RawEvents, Stamp, read_events, read_keys, wrap_documents
@@ -39,6 +40,7 @@ _TREATMENTS = {
     "e": Exclude(),
 }
 _INCLUDED = ("a", "b.a", "b.b.a", "c", "d", "f")
+_HEADER_FIELDS = (HeaderField("F", "f"), HeaderField("A", "b.a"))
 
 
 class Settings(NamedTuple):
@@ -55,6 +57,7 @@ class Settings(NamedTuple):
             stream="cs",
             write=payload_writer(self.payload, stream="cs"),
             subject=SubjectTemplate(self.subject),
+            header_fields=_HEADER_FIELDS if "{field:" in self.subject else (),
             hidden_fields=HiddenFields.of(
                 _TREATMENTS if self.has_hidden_fields else {},
                 included=_INCLUDED if self.has_allow_list else (),

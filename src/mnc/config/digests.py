@@ -9,8 +9,13 @@ from mnc.config.settings import Settings
 
 _RETENTION: Final = {"nats_stream_max_age", "nats_stream_max_bytes", "nats_stream_replicas"}
 
-_NEWER_FILTERS: Final = ("mongo_query", "mongo_watch_updates_of", "mongo_ignore_updates_of")
-"""The filters for which version 0.1.0 writes no digest."""
+_NEWER: Final = (
+    "mongo_query",
+    "mongo_watch_updates_of",
+    "mongo_ignore_updates_of",
+    "nats_header_fields",
+)
+"""The settings for which an earlier version writes no digest."""
 
 
 def setting_digests(settings: Settings, *, watched: Sequence[str]) -> Mapping[str, str]:
@@ -46,9 +51,9 @@ def _value(settings: CollectionSettings, name: str) -> object:
 def differing(own: Mapping[str, str], other: Mapping[str, str]) -> Sequence[str]:
     """Return the names of the settings that both instances have, with different values.
 
-    A version that lacks a newer filter publishes everything, as if that filter were unset.
+    A version that lacks a newer setting publishes as if that setting were unset.
     """
     defaults = CollectionSettings()
-    unset = {it.upper(): _digest(it, (_value(defaults, it), [])) for it in _NEWER_FILTERS}
+    unset = {it.upper(): _digest(it, (_value(defaults, it), [])) for it in _NEWER}
     own, other = ({**unset, **it} if it else it for it in (own, other))
     return sorted(name for name in own.keys() & other.keys() if own[name] != other[name])

@@ -124,6 +124,7 @@ _ROWS = {
     "nats_stream_replicas": _Row(1, lambda it: it.stream()["num_replicas"], 1, 3),
     "nats_payload": _Row("document", lambda it: it.payload() == _ADA, True, False),
     "nats_cloudevents": _Row(True, lambda it: "ce-id" in it.message().headers, True, False),
+    "nats_header_fields": _Row(["age:Age"], lambda it: it.message().headers.get("Age"), "36", None),
     "nats_kv_bucket": _Row(
         "{collection}",
         _Collection.has_bucket,

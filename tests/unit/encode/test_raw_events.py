@@ -36,6 +36,7 @@ from tests.unit.encode.bson_values import (
 from mnc.capture.demultiplex import demultiplex
 from mnc.encode.defects import find_defects
 from mnc.encode.event import EXISTS, Encoder
+from mnc.encode.header_fields import HeaderField
 from mnc.encode.hidden_fields import Exclude, Hash, HiddenFields, Redact
 from mnc.encode.payloads import payload_writer
 from mnc.encode.progress_header import with_progress
@@ -73,12 +74,15 @@ _ENCODERS = tuple(
 _BY_FIELD = Encoder(
     stream="cs", subject=SubjectTemplate("{stream}.{collection}.{field:a}.{id}.{field:b.a}")
 )
+_WITH_HEADERS = Encoder(
+    stream="cs", header_fields=tuple(map(HeaderField.parse, ("a", "b.a:X", "_id")))
+)
 _WITH_INDEX = Encoder(stream="cs", hidden_fields=HiddenFields.of({"a.0": Redact()}))
 
 _ALLOWING = HiddenFields.of({"c": Redact(), "d.a": Exclude()}, included=["a.b", "b.a.c", "c", "d"])
 _WITH_ALLOW_LIST = [replace(it, hidden_fields=_ALLOWING) for it in _ENCODERS[::2]]
 
-_PARTLY = (*_ENCODERS, _BY_FIELD, _WITH_INDEX, *_WITH_ALLOW_LIST)
+_PARTLY = (*_ENCODERS, _BY_FIELD, _WITH_HEADERS, _WITH_INDEX, *_WITH_ALLOW_LIST)
 """Includes encoders that leave more events to Python."""
 
 
@@ -756,3 +760,31 @@ def test_an_undecoded_event_can_be_read_like_a_dict():
     (change,) = decode_reply(_reply(event)).events
     assert dict(change) == bson.decode(bson.encode(event))
     assert len(change) == len(event)
+
+
+@pytest.mark.parametrize(
+    ("value", "header"),
+    [
+        ("order.paid", "order.paid"),
+        ("007", "007"),
+        (True, "true"),
+        (ObjectId("a" * 24), "a" * 24),
+        (" 5 % für", "%205%20%25%20f%C3%BCr"),
+        ("x\r\nAdded: 1", "x%0D%0AAdded:%201"),
+        ("Nats-Rollup:all", "Nats%2DRollup:all"),
+        ("KV-Operation", "KV%2DOperation"),
+        pytest.param("x" * 512, "x" * 512, id="longest"),
+        pytest.param("ü" * 86, None, id="too long when encoded"),
+        *((it, None) for it in (None, "", {"a": 1}, ["x"])),
+    ],
+)
+def test_a_field_becomes_at_most_one_header_line(value, header):
+    reply = _reply(_event({"a": value}))
+    _assert_same(reply, _WITH_HEADERS)
+    ((event, _),) = _outcomes(reply, _WITH_HEADERS)
+    assert event.headers == (f"a: {header}\r\n" if header else "")
+
+
+@given(scalars)
+def test_header_fields_of_any_type_are_written_like_in_python(value):
+    _assert_same(_reply(_event({"_id": 1, "a": value, "b": {"a": value}})), _WITH_HEADERS)

@@ -25,6 +25,7 @@ enum { VECTOR = 16 }; /* how many bytes of a string are examined at once */
 
 enum { TOKEN_LIMIT = 512 };                               /* as in mnc.resume_token */
 enum { SUBJECT_TOKEN_LIMIT = 200 };                       /* as in mnc.encode.document_id */
+enum { HEADER_VALUE_LIMIT = 512 };                        /* as in mnc.encode.header_fields */
 enum { SHORTENED_FROM = 4096, SHORT_FIELD_LIMIT = 1024 }; /* as in mnc.encode.payloads */
 
 /* Tells AddressSanitizer that only the first `size` bytes of a buffer may be used for now. Without

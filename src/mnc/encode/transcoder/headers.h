@@ -6,24 +6,29 @@
 #include "subject_tokens.h"
 #include "writer.h"
 
-/* Writes the subject token for each `{field:PATH}`, with dots in between. `paths` has an array of
-   names for each. */
-static bool write_subject_fields(Writer *writer, Span event, Span paths, bool has_hidden)
+/* Finds a field of an event's document, or else of its pre-image. `path` is an array of names. The
+   value has the type 0 if the field is absent. */
+static bool find_field(Span event, Span path, bool has_hidden, Element *value)
 {
-    Element document = find(event, text_of("fullDocument"));
+    *value = find(event, text_of("fullDocument"));
     /* Python also uses the pre-image if all fields are excluded, which `_id` never is. */
     bool may_become_empty =
-        has_hidden && size_of(document.value) && !find(document.value, text_of("_id")).type;
-    if (size_of(document.value) == 0)
-        document = find(event, text_of("fullDocumentBeforeChange"));
-    for (Element path; take(&paths, &path);) {
-        Element value = document;
-        for (Element name; take(&path.value, &name);) {
-            if (value.type == DOCUMENT && may_be_reference(value.value))
-                return false;
-            value = value.type == DOCUMENT ? find(value.value, name.value) : (Element){0};
-        }
-        if (!value.type && may_become_empty)
+        has_hidden && size_of(value->value) && !find(value->value, text_of("_id")).type;
+    if (size_of(value->value) == 0)
+        *value = find(event, text_of("fullDocumentBeforeChange"));
+    for (Element name; take(&path, &name);) {
+        if (value->type == DOCUMENT && may_be_reference(value->value))
+            return false;
+        *value = value->type == DOCUMENT ? find(value->value, name.value) : (Element){0};
+    }
+    return value->type || !may_become_empty;
+}
+
+/* Writes the subject token for each `{field:PATH}`, with dots in between. */
+static bool write_subject_fields(Writer *writer, Span event, Span paths, bool has_hidden)
+{
+    for (Element path, value; take(&paths, &path);) {
+        if (!find_field(event, path.value, has_hidden, &value))
             return false;
         if (!value.type)
             value.type = NULL_VALUE;
@@ -34,19 +39,18 @@ static bool write_subject_fields(Writer *writer, Span event, Span paths, bool ha
     return true;
 }
 
-/* Writes the value of the header `ce-subject`, like `subject_of` in mnc.encode.headers. */
-static bool write_cloud_event_subject(Writer *writer, Span event, Text *text)
+/* Writes a value like `subject_of` in mnc.encode.headers. Its unescaped form precedes `text`. */
+static bool write_header_value(Writer *writer, Element value, Text *text)
 {
-    Element key = find(event, text_of("documentKey"));
-    Element id = key.type == DOCUMENT ? find(key.value, text_of("_id")) : (Element){0};
     Text plain = {writer->size, 0};
-    if (is_text(id.type)) {
-        if (!write_bytes(writer, id.value))
+    if (is_text(value.type)) {
+        if (!write_bytes(writer, value.value))
             return false;
         plain.end = writer->size;
     } else {
-        char *out = reserve_for(writer, id.value);
-        if (!out || id.type == SCOPED_CODE || !note_end(writer, put_value(out, id, PLAIN, 1), ""))
+        char *out = reserve_for(writer, value.value);
+        if (!out || value.type == SCOPED_CODE ||
+            !note_end(writer, put_value(out, value, PLAIN, 1), ""))
             return false;
         bool is_quoted = writer->bytes[plain.begin] == '"';
         plain = (Text){plain.begin + is_quoted, writer->size - is_quoted};
@@ -57,6 +61,62 @@ static bool write_cloud_event_subject(Writer *writer, Span event, Text *text)
         note_end(writer, put_percent_encoded(out, span_of(writer, plain), is_safe_in_header), "");
     text->end = writer->size;
     return out != NULL;
+}
+
+/* Writes the value of the header `ce-subject`. */
+static bool write_cloud_event_subject(Writer *writer, Span event, Text *text)
+{
+    Element key = find(event, text_of("documentKey"));
+    Element id = key.type == DOCUMENT ? find(key.value, text_of("_id")) : (Element){0};
+    return write_header_value(writer, id, text);
+}
+
+static bool contains(Span text, const char *part)
+{
+    for (size_t size = strlen(part); size_of(text) >= size; text.at++)
+        if (*text.at == (uint8_t)*part && memcmp(text.at, part, size) == 0)
+            return true;
+    return false;
+}
+
+/* Writes a header's line, or nothing if its value is empty or too long. */
+static bool write_header_line(Writer *writer, Span name, Element value)
+{
+    size_t line = writer->size, after_name = line + size_of(name) + strlen(": ");
+    Text text;
+    if (!write_bytes(writer, name) || !write_literal(writer, ": ") ||
+        !write_header_value(writer, value, &text))
+        return false;
+    Span escaped = span_of(writer, text);
+    writer->size = line;
+    if (size_of(escaped) == 0 || size_of(escaped) > HEADER_VALUE_LIMIT)
+        return true;
+    if (contains(escaped, "Nats-") || contains(escaped, "KV-"))
+        return false;
+    memmove(writer->bytes + after_name, escaped.at, size_of(escaped));
+    writer->size = after_name + size_of(escaped);
+    return write_literal(writer, "\r\n");
+}
+
+/* Writes the lines that `field_headers` in mnc.encode.header_fields returns. Declines rare types. */
+static bool write_field_headers(Writer *writer, Span event, Span paths, bool has_hidden)
+{
+    for (Element path, value; take(&paths, &path);) {
+        if (!find_field(event, path.value, has_hidden, &value))
+            return false;
+        switch (value.type) {
+        case 0: case NULL_VALUE: case DOCUMENT: case ARRAY:
+            break;
+        case STRING: case OBJECT_ID: case INT32: case INT64: case DOUBLE: case BOOLEAN: case DATE:
+        case BINARY:
+            if (!write_header_line(writer, path.name, value))
+                return false;
+            break;
+        default:
+            return false;
+        }
+    }
+    return true;
 }
 
 /* Writes the line that `transaction_header` in mnc.encode.headers returns. */

@@ -8,7 +8,7 @@
 /* The parts of mnc.encode.plan.Plan, which apply to all events of one call. */
 typedef struct {
     Element hidden;
-    Span frames, subject_fields;
+    Span frames, subject_fields, header_fields;
     bool has_cloud_event_subject, has_transaction_header;
     int64_t now_ms;
 } Options;
@@ -17,7 +17,7 @@ typedef struct {
     Span event; /* the input: the event's fields, and for a snapshot's document its resume token */
     Span token;
     bool is_written; /* false if the event was declined */
-    Text payload, short_payload, subject_fields, cloud_event_subject, transaction_header;
+    Text payload, short_payload, subject_fields, cloud_event_subject, header_lines;
 } Message;
 
 /* Whether `follow` treats each of these fields' names as a name, and not as a path or an index. */
@@ -94,7 +94,10 @@ static bool write_event(Writer *writer, Span fields, const Options *options, Mes
     begin = writer->size;
     if (options->has_transaction_header && !write_transaction_header(writer, fields))
         return false;
-    message->transaction_header = (Text){begin, writer->size};
+    if (size_of(options->header_fields) &&
+        !write_field_headers(writer, fields, options->header_fields, options->hidden.type != 0))
+        return false;
+    message->header_lines = (Text){begin, writer->size};
     return !options->has_cloud_event_subject ||
            write_cloud_event_subject(writer, fields, &message->cloud_event_subject);
 }
