@@ -1,6 +1,6 @@
-"""Generates the TypeScript declarations of the JavaScript client from its JSDoc comments.
+"""Generates the JavaScript client's TypeScript declarations, and its bundle for CommonJS.
 
-Needs npm, which downloads the TypeScript compiler into a temporary folder.
+Needs npm, which downloads the TypeScript compiler and esbuild into a temporary folder.
 """
 
 import shutil
@@ -13,16 +13,18 @@ from generate.programs import GeneratorError
 
 _CLIENT = Path(__file__).parents[1] / "clients" / "javascript"
 _DECLARATIONS = "types"
+_BUNDLE = "mnc-client.cjs"
 
 
 def files() -> Mapping[Path, str]:
-    """Return the text of the declarations. Raises GeneratorError."""
+    """Return the text of the declarations and the bundle. Raises GeneratorError."""
     with TemporaryDirectory() as folder:
         ignored = shutil.ignore_patterns(_DECLARATIONS, "node_modules", "package-lock.json")
         shutil.copytree(_CLIENT, folder, ignore=ignored, dirs_exist_ok=True)
         _npm(folder, "install", "--no-audit", "--no-fund")
         _npm(folder, "run", "types")
-        written = sorted(Path(folder, _DECLARATIONS).rglob("*.d.mts"))
+        _npm(folder, "run", "bundle")
+        written = [*sorted(Path(folder, _DECLARATIONS).rglob("*.d.?ts")), Path(folder, _BUNDLE)]
         return {_CLIENT / path.relative_to(folder): path.read_text() for path in written}
 
 

@@ -4,6 +4,7 @@ package mnc
 
 import (
 	"encoding/json"
+	"regexp"
 	"time"
 
 	"github.com/nats-io/nats.go/jetstream"
@@ -60,4 +61,20 @@ type Change struct {
 	Unmatched bool
 	// Payload is the message's data, or the large payload that it refers to.
 	Payload []byte `json:"-"`
+}
+
+var reservedHeader = regexp.MustCompile(`^(Nats-|Mnc-|KV-|ce-|content-type$)`)
+
+// Headers returns the fields that NATS_HEADER_FIELDS has copied, by the names of their headers.
+func (c Change) Headers() map[string]string {
+	copied := map[string]string{}
+	if c.Message == nil {
+		return copied
+	}
+	for name := range c.Message.Headers() {
+		if !reservedHeader.MatchString(name) {
+			copied[name] = unescape(c.Message.Headers().Get(name))
+		}
+	}
+	return copied
 }

@@ -5,11 +5,13 @@
 
 export * from "./types/mnc-client.mjs";
 export type {
+  Bson,
   Change,
   ChangeBase,
   ChangeDetails,
   DeliveredChange,
   DocumentIdentity,
+  NoDocument,
   NoIdentity,
   Unreadable,
 } from "./types/src/change.mjs";

@@ -1,7 +1,8 @@
 // Test the client with what the connector has written to vectors.json.
 import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
-import { read, toId, toKey, toToken } from "./mnc-client.mjs";
+import { mock } from "node:test";
+import { read, restoreChange, toId, toKey, toToken } from "./mnc-client.mjs";
 import { Audit } from "./src/audit.mjs";
 import { toChange } from "./src/decoding.mjs";
 import { StreamState } from "./src/delivery.mjs";
@@ -51,6 +52,18 @@ for (const it of vectors.changes) {
   const { operation, action, key = "", document = null } = toChange(message, message.data);
   assert.deepEqual({ ...it, operation, action, key, document }, it);
 }
+
+const warnings = mock.method(process, "emitWarning", () => {}).mock;
+for (const { stored, document, headers } of vectors.stored) {
+  const change = restoreChange(JSON.stringify(stored));
+  const again = JSON.parse(JSON.stringify(change));
+  assert.deepEqual(again, { ...again, ...stored });
+  assert.deepEqual([change.document ?? null, change.headers], [document, headers]);
+  assert.deepEqual([change.updatedFields, "updatedFields" in change], [undefined, false]);
+  assert.equal(warnings.callCount(), "ce-type" in stored.message.headers ? 1 : 0);
+}
+assert.match(warnings.calls[0].arguments[0], /updatedFields .* orders, .* NATS_PAYLOAD/);
+assert.throws(() => restoreChange({ document: {} }), /not a stored change/);
 
 for (const { name, stream, filter, pattern, count, consumers, events, ...it } of vectors.layouts) {
   const { subject, partitions } = publicationIn(toMessage({ ...it, stored_s: 0 }), stream);

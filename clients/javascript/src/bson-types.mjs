@@ -1,6 +1,6 @@
 // Converts ids and documents to the types of the package `bson`, which is an optional dependency.
 
-import { createRequire } from "node:module";
+import loadBson from "./load-bson.cjs";
 import { toId } from "./names.mjs";
 
 /** @type {Record<string, unknown>} */
@@ -18,24 +18,7 @@ const TYPE_KEY =
 /** @type {any} */
 let loaded;
 
-/**
- * Return the copy of `bson` that the driver `mongodb` uses, or else the application's. The driver
- * rejects the values of other major versions, and always loads the CommonJS build.
- */
-export function bson() {
-  if (loaded) return loaded;
-  let load = createRequire(import.meta.url);
-  try {
-    load = createRequire(load.resolve("mongodb"));
-  } catch {
-    // The application has no driver.
-  }
-  try {
-    return (loaded = load("bson"));
-  } catch (cause) {
-    throw new Error("a change's BSON fields need the package bson: npm install bson", { cause });
-  }
-}
+export const bson = () => (loaded ??= loadBson());
 
 /**
  * Parse Extended JSON, with `$numberLong` for the integers that JSON.parse could round.

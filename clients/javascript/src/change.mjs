@@ -27,6 +27,7 @@
 /**
  * These fields are getters, so `{...change}` omits them. The BSON fields need the package `bson`.
  *
+ * @template [Document=Record<string, unknown>]
  * @typedef {object} ChangeDetails
  * @property {string} database Empty if the message lacks it.
  * @property {string} collection The collection's name, without its database.
@@ -34,11 +35,25 @@
  * @property {string} changeId An idempotency key: the same for every delivery, and after `mnc rewind`.
  * @property {boolean} unmatched Whether a `delete` only means that the document no longer matches
  *   MONGO_QUERY.
+ * @property {Record<string, string>} headers The fields that NATS_HEADER_FIELDS has copied.
  * @property {Uint8Array} payload The message's data, or the large payload that it refers to.
  * @property {any} bsonId The `_id` in the driver's types, or undefined without a document.
- * @property {Record<string, any> | undefined} bsonDocument The document in the driver's types. Of a
+ * @property {Bson<Document> | undefined} bsonDocument The document in the driver's types. Of a
  *   plain document, only the `_id` has its type.
- * @property {Record<string, any> | undefined} bsonPreviousDocument The pre-image in the driver's types.
+ * @property {Bson<Document> | undefined} bsonPreviousDocument The pre-image in the driver's types.
+ */
+
+/**
+ * A document's type as the driver returns it: `{$date: string}` becomes a Date, and the driver's own
+ * types stay. The package `bson` is optional, so its classes can't be named for `{$oid: string}`.
+ *
+ * @template Value
+ * @typedef {unknown extends Value ? any
+ *   : Value extends Date | RegExp | Uint8Array | Function | {_bsontype: string} ? Value
+ *   : Value extends {$date: unknown} ? Date
+ *   : Value extends object
+ *   ? [Extract<keyof Value, `$${string}`>] extends [never] ? {[Name in keyof Value]: Bson<Value[Name]>} : any
+ *   : Value} Bson
  */
 
 /**
@@ -46,11 +61,11 @@
  * `key` and `document`. The details are optional, so that an object literal can be a Change.
  *
  * @template [Document=Record<string, unknown>]
- * @typedef {ChangeBase<Document> & Partial<ChangeDetails> & (
+ * @typedef {ChangeBase<Document> & Partial<ChangeDetails<Document>> & (
  *   | DocumentIdentity & {action: "upsert", document: Document}
- *   | DocumentIdentity & {action: "delete", document?: undefined}
- *   | DocumentIdentity & {action: "none", document?: undefined}
- *   | DocumentIdentity & Unreadable & {document?: undefined}
+ *   | DocumentIdentity & NoDocument & {action: "delete"}
+ *   | DocumentIdentity & NoDocument & {action: "none"}
+ *   | DocumentIdentity & NoDocument & Unreadable
  *   | NoIdentity & Unreadable
  *   | NoIdentity & {action: "clear" | "snapshot_begin" | "snapshot_end" | "none"}
  * )} Change
@@ -59,17 +74,19 @@
 /** @typedef {{action: "unreadable", error: DamagedPayloadError | NoDocumentError}} Unreadable */
 
 /**
- * These fields are absent. Declaring them lets a program read them from any change, but also means
- * that `"document" in change` doesn't narrow. With `any`, code after such a check still compiles.
+ * The field is absent, but a program may read it from any change. An optional property would keep
+ * `"document" in change` from narrowing, whereas an index signature adds nothing to the field's type.
  *
- * @typedef {{key?: any, id?: undefined, document?: any}} NoIdentity
+ * @typedef {{[name: `docu${string}ment`]: never}} NoDocument
  */
+
+/** @typedef {NoDocument & {[name: `k${string}ey`]: never} & {id?: undefined}} NoIdentity */
 
 /**
  * A change that comes from the client, and therefore has all details.
  *
  * @template [Document=Record<string, unknown>]
- * @typedef {Change<Document> & ChangeDetails} DeliveredChange
+ * @typedef {Change<Document> & ChangeDetails<Document>} DeliveredChange
  */
 
 export {};

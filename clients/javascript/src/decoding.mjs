@@ -1,7 +1,7 @@
 // Decodes a message into a change, for every payload format and subject layout.
 
 import { parseObject } from "./delivery.mjs";
-import { Change } from "./details.mjs";
+import { Change, UNDESCRIBED } from "./details.mjs";
 import { DamagedPayloadError, NoDocumentError } from "./errors.mjs";
 import { read } from "./large-payloads.mjs";
 import { hasKnownId, keyToToken, toId, toToken } from "./names.mjs";
@@ -114,7 +114,7 @@ export const isUnreadable = (error) =>
  * @param {DamagedPayloadError | NoDocumentError} error
  * @returns {DeliveredChange<any>}
  */
-function toUnreadable(message, payload, error) {
+export function toUnreadable(message, payload, error) {
   const content = contentOf(message, payload);
   const { body } = content;
   const operation = operationOf(message, body);
@@ -212,7 +212,10 @@ export function newChange(message, content, specific) {
   change.eventId = message.headers?.get("Nats-Msg-Id") ?? "";
   change.attempt = message.info?.deliveryCount ?? 1;
   change.message = message;
-  if (format === "other") return change;
+  if (format === "other") {
+    const hadVersion = ["update", "replace", "delete"].includes(change.operation);
+    return hadVersion && !change.error ? Object.setPrototypeOf(change, UNDESCRIBED) : change;
+  }
   // Debezium's envelope has documents as strings.
   const parsed = (/** @type {any} */ value) =>
     typeof value === "string" ? parseObject(Buffer.from(value)) : value;

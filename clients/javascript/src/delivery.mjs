@@ -190,3 +190,20 @@ export const NO_LINK = { events: "", previous: 0 };
  * @param {number} seq
  */
 export const resolveLink = (link, seq) => (link < 0 ? seq + link : link);
+
+/**
+ * Return a message that no consumer has delivered.
+ *
+ * @param {{subject: string, data: Uint8Array, headers: Record<string, string>, sequence?: number,
+ *   attempt?: number}} parts
+ */
+export function detachedMessage({ subject, data, headers, sequence = 0, attempt = 1 }) {
+  // Imitate the readers of MsgHdrs, because the client imports no code from the NATS packages.
+  const readers = /** @type {any} */ ({
+    has: (/** @type {string} */ name) => name in headers,
+    get: (/** @type {string} */ name) => headers[name] ?? "",
+    keys: () => Object.keys(headers),
+  });
+  const reply = `$JS.ACK.cs.test.${attempt}.${sequence}.0.${Date.now()}000000.0`;
+  return new Message({ subject, sid: 0, data, headers: readers, reply });
+}

@@ -8,7 +8,7 @@ import {
   decodeEvent,
   fromExtendedJson,
 } from "./decoding.mjs";
-import { Message } from "./delivery.mjs";
+import { detachedMessage } from "./delivery.mjs";
 import { digest, splitName, toName, toToken } from "./names.mjs";
 
 /** @import { DeliveredChange } from "./change.mjs" */
@@ -20,6 +20,7 @@ import { digest, splitName, toName, toToken } from "./names.mjs";
  * @property {object} [previousDocument]
  * @property {Record<string, unknown>} [updatedFields]
  * @property {string[]} [removedFields]
+ * @property {Record<string, string>} [headers]
  */
 
 /**
@@ -55,27 +56,14 @@ export function makeChange(operation, document = null, options = {}) {
     updateDescription: operation === "update" ? { updatedFields, removedFields } : undefined,
   };
   const key = hasId ? keyOf(toJson(id)) : "k:null";
-  const message = new Message({
+  const copied = Object.entries(options.headers ?? {}).map(([name, it]) => [name, encodeURI(it)]);
+  const message = detachedMessage({
     subject: `cs.${toName(collection)}.${operation}.${key}`,
-    sid: 0,
     data: Buffer.from(toJson(event)),
-    headers: toHeaders({ "Nats-Msg-Id": randomUUID(), "Mnc-Id": key }),
-    reply: `$JS.ACK.cs.test.1.0.0.${Date.now()}000000.0`,
+    headers: { ...Object.fromEntries(copied), "Nats-Msg-Id": randomUUID(), "Mnc-Id": key },
   });
   return decodeEvent(message, message.data);
 }
-
-/**
- * Imitate the readers of MsgHdrs, because the client imports no code from the NATS packages.
- *
- * @param {Record<string, string>} values
- * @returns {any}
- */
-const toHeaders = (values) => ({
-  has: (/** @type {string} */ name) => name in values,
-  get: (/** @type {string} */ name) => values[name] ?? "",
-  keys: () => Object.keys(values),
-});
 
 /** @param {string} idJson */
 function keyOf(idJson) {

@@ -22,6 +22,7 @@ from .names import to_id, to_key, to_name, to_token
 from .position import Position
 from .publication import Partitions, Publication, describe
 from .session import last_sequence
+from .stored import restore_change
 from .testing import make_change
 from .worker import WorkerState, work
 
@@ -45,6 +46,7 @@ __all__ = [
     "last_sequence",
     "make_change",
     "read",
+    "restore_change",
     "to_id",
     "to_key",
     "to_name",

@@ -1182,13 +1182,15 @@ def test_the_client_packages_share_one_version_and_include_types_and_readmes(cli
         assert name in (_ROOT / "clients" / language / "README.md").read_text()
 
 
-def test_the_typescript_declarations_are_up_to_date(tmp_path):
-    """The declarations are generated from the source. If this fails, run `npm run types`."""
+def test_the_typescript_declarations_and_the_bundle_are_up_to_date(tmp_path):
+    """Both are generated from the source. If this fails, run `python -m generate types`."""
     folder = copy_clients(tmp_path) / "clients" / "javascript"
     committed = (folder / "types").rename(tmp_path / "committed")
     run_tool("npm", "install", "--no-audit", "--prefer-offline", cwd=folder)
     run_tool("npm", "run", "types", cwd=folder)
     run_tool("diff", "--recursive", "--unified", committed, "types", cwd=folder)
+    run_tool("npm", "run", "bundle", cwd=folder)
+    run_tool("diff", _ROOT / "clients" / "javascript" / "mnc-client.cjs", ".", cwd=folder)
 
 
 def test_a_vendored_javascript_client_exports_exactly_the_public_api(tmp_path):
@@ -1197,7 +1199,7 @@ def test_a_vendored_javascript_client_exports_exactly_the_public_api(tmp_path):
     exports = [
         *("ChangesLostError", "DamagedPayloadError", "HistoryIncompleteError", "NoDocumentError"),
         *("PermissionDeniedError", "decode", "follow", "followChanges", "read", "work"),
-        *("toId", "toKey", "toToken", "WorkerState", "makeChange"),
+        *("toId", "toKey", "toToken", "WorkerState", "makeChange", "restoreChange"),
     ]
     program = f"""
         import assert from "node:assert/strict";

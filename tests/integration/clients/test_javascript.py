@@ -13,6 +13,8 @@ __all__ = ["unlinked"]
 
 _ROOT = Path(__file__).parents[3]
 _WITHOUT_DETAILS = "1aaff7ff"
+_BABEL = "@babel/plugin-transform-modules-commonjs"
+_TOOLS = ("jest@30", f"{_BABEL}@7", "publint@0.3", "@arethetypeswrong/cli@0.18")
 
 
 @pytest.fixture(scope="module")
@@ -24,7 +26,7 @@ def project(client_packages, tmp_path_factory):
     manifest = json.loads((_ROOT / "clients" / "javascript" / "package.json").read_text())
     (folder / "package.json").write_text(json.dumps({"dependencies": manifest["devDependencies"]}))
     packages = (client_packages["javascript"], "@nats-io/transport-node", "mongodb@6", "bson@7")
-    run_tool("npm", "install", "--no-audit", "--prefer-offline", *packages, cwd=folder)
+    run_tool("npm", "install", "--no-audit", "--prefer-offline", *packages, *_TOOLS, cwd=folder)
     return folder
 
 
@@ -42,7 +44,7 @@ def test_the_manuals_examples_and_code_for_an_older_client_compile_in_strict_typ
     earlier = (project / "earlier.mts").read_text()
     (project / "control.mts").write_text(earlier.replace('"mnc-client"', '"./released.mjs"'))
     options = ("--strict", "--noEmit", "--skipLibCheck", "--module", "nodenext")
-    run_tool("npx", "--no", "--", "tsc", *project.glob("*.mts"), *options, cwd=project)
+    run_tool("npx", "--no", "--", "tsc", *project.glob("*.[cm]ts"), *options, cwd=project)
 
 
 def test_changes_use_the_mongodb_drivers_bson_types_with_both_import_and_require(project):
@@ -52,6 +54,31 @@ def test_changes_use_the_mongodb_drivers_bson_types_with_both_import_and_require
     """
     for loader in ("import", "require"):
         run_tool("node", "changes.cjs", loader, cwd=project)
+
+
+def test_the_package_is_sound_for_every_kind_of_module_resolution(project, client_packages):
+    run_tool("npx", "--no", "--", "publint", "--strict", client_packages["javascript"], cwd=project)
+    options = ("--no-definitely-typed", client_packages["javascript"])
+    run_tool("npx", "--no", "--", "attw", *options, cwd=project)
+
+
+def test_jest_loads_the_client_by_default_and_through_babel(project):
+    """The second test converts the ES modules themselves, as with a vendored client."""
+    source = (project / "drivers_types.mjs").read_text() + 'test("loads", () => {});'
+    shutil.copytree(project / "node_modules" / "mnc-client", project / "vendored")
+    (project / "installed.test.js").write_text(source)
+    (project / "vendored.test.js").write_text(
+        source.replace('"mnc-client"', '"./vendored/mnc-client.mjs"')
+    )
+    config = {"transform": {r"\.m?js$": ["babel-jest", {"plugins": [_BABEL]}]}}
+    options = ("--runInBand", "--cacheDirectory=cache", "--config", json.dumps(config))
+    run_tool("npx", "--no", "--", "jest", *options, cwd=project)
+
+
+def test_a_bundle_has_the_drivers_bson_types_without_node_modules(project, tmp_path):
+    options = ("--bundle", "--platform=node", f"--outfile={tmp_path}/bundle.cjs")
+    run_tool("npx", "--no", "--", "esbuild", "drivers_types.mjs", *options, cwd=project)
+    run_tool("node", "bundle.cjs", cwd=tmp_path)
 
 
 def test_a_rejected_promise_or_a_timeout_in_a_handler_counts_as_a_failed_attempt(project, unlinked):

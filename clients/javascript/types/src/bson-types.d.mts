@@ -1,9 +1,4 @@
 /**
- * Return the copy of `bson` that the driver `mongodb` uses, or else the application's. The driver
- * rejects the values of other major versions, and always loads the CommonJS build.
- */
-export function bson(): any;
-/**
  * Parse Extended JSON, with `$numberLong` for the integers that JSON.parse could round.
  *
  * @param {string} text
@@ -25,3 +20,4 @@ export function toBson(value: any): any;
  * @param {string} token
  */
 export function parseToken(token: string): unknown;
+export function bson(): any;

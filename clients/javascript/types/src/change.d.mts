@@ -44,7 +44,7 @@ export type DocumentIdentity = {
 /**
  * These fields are getters, so `{...change}` omits them. The BSON fields need the package `bson`.
  */
-export type ChangeDetails = {
+export type ChangeDetails<Document = Record<string, unknown>> = {
     /**
      * Empty if the message lacks it.
      */
@@ -67,6 +67,10 @@ export type ChangeDetails = {
      */
     unmatched: boolean;
     /**
+     * The fields that NATS_HEADER_FIELDS has copied.
+     */
+    headers: Record<string, string>;
+    /**
      * The message's data, or the large payload that it refers to.
      */
     payload: Uint8Array;
@@ -78,28 +82,33 @@ export type ChangeDetails = {
      * The document in the driver's types. Of a
      * plain document, only the `_id` has its type.
      */
-    bsonDocument: Record<string, any> | undefined;
+    bsonDocument: Bson<Document> | undefined;
     /**
      * The pre-image in the driver's types.
      */
-    bsonPreviousDocument: Record<string, any> | undefined;
+    bsonPreviousDocument: Bson<Document> | undefined;
 };
+/**
+ * A document's type as the driver returns it: `{$date: string}` becomes a Date, and the driver's own
+ * types stay. The package `bson` is optional, so its classes can't be named for `{$oid: string}`.
+ */
+export type Bson<Value> = unknown extends Value ? any : Value extends Date | RegExp | Uint8Array | Function | {
+    _bsontype: string;
+} ? Value : Value extends {
+    $date: unknown;
+} ? Date : Value extends object ? [Extract<keyof Value, `$${string}`>] extends [never] ? { [Name in keyof Value]: Bson<Value[Name]>; } : any : Value;
 /**
  * One change. `action` says what a copy of the collection has to do; check it to get the types of
  * `key` and `document`. The details are optional, so that an object literal can be a Change.
  */
-export type Change<Document = Record<string, unknown>> = ChangeBase<Document> & Partial<ChangeDetails> & ((DocumentIdentity & {
+export type Change<Document = Record<string, unknown>> = ChangeBase<Document> & Partial<ChangeDetails<Document>> & ((DocumentIdentity & {
     action: "upsert";
     document: Document;
-}) | (DocumentIdentity & {
+}) | (DocumentIdentity & NoDocument & {
     action: "delete";
-    document?: undefined;
-}) | (DocumentIdentity & {
+}) | (DocumentIdentity & NoDocument & {
     action: "none";
-    document?: undefined;
-}) | (DocumentIdentity & Unreadable & {
-    document?: undefined;
-}) | (NoIdentity & Unreadable) | (NoIdentity & {
+}) | (DocumentIdentity & NoDocument & Unreadable) | (NoIdentity & Unreadable) | (NoIdentity & {
     action: "clear" | "snapshot_begin" | "snapshot_end" | "none";
 }));
 export type Unreadable = {
@@ -107,18 +116,21 @@ export type Unreadable = {
     error: DamagedPayloadError | NoDocumentError;
 };
 /**
- * These fields are absent. Declaring them lets a program read them from any change, but also means
- * that `"document" in change` doesn't narrow. With `any`, code after such a check still compiles.
+ * The field is absent, but a program may read it from any change. An optional property would keep
+ * `"document" in change` from narrowing, whereas an index signature adds nothing to the field's type.
  */
-export type NoIdentity = {
-    key?: any;
+export type NoDocument = {
+    [name: `docu${string}ment`]: never;
+};
+export type NoIdentity = NoDocument & {
+    [name: `k${string}ey`]: never;
+} & {
     id?: undefined;
-    document?: any;
 };
 /**
  * A change that comes from the client, and therefore has all details.
  */
-export type DeliveredChange<Document = Record<string, unknown>> = Change<Document> & ChangeDetails;
+export type DeliveredChange<Document = Record<string, unknown>> = Change<Document> & ChangeDetails<Document>;
 import type { JsMsg } from "@nats-io/jetstream";
 import type { DamagedPayloadError } from "./errors.mjs";
 import type { NoDocumentError } from "./errors.mjs";

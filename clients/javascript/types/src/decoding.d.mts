@@ -26,6 +26,15 @@ export function decodeEvent(message: JsMsg, payload: Uint8Array): DeliveredChang
  */
 export function toChange(message: JsMsg, payload: Uint8Array): DeliveredChange<any>;
 /**
+ * Return an unreadable change with its operation and key, as far as the message has them.
+ *
+ * @param {JsMsg} message
+ * @param {Uint8Array} payload
+ * @param {DamagedPayloadError | NoDocumentError} error
+ * @returns {DeliveredChange<any>}
+ */
+export function toUnreadable(message: JsMsg, payload: Uint8Array, error: DamagedPayloadError | NoDocumentError): DeliveredChange<any>;
+/**
  * Make a change readable if its only fault is NATS_PAYLOAD=field:….
  *
  * @param {DeliveredChange & Unreadable} change
@@ -62,7 +71,7 @@ import type { NatsConnection } from "./session.mjs";
 import type { JsMsg } from "@nats-io/jetstream";
 import type { RequestOptions } from "./session.mjs";
 import type { DeliveredChange } from "./change.mjs";
+import { DamagedPayloadError } from "./errors.mjs";
+import { NoDocumentError } from "./errors.mjs";
 import type { Unreadable } from "./change.mjs";
 import type { Content } from "./details.mjs";
-import { NoDocumentError } from "./errors.mjs";
-import { DamagedPayloadError } from "./errors.mjs";

@@ -19,6 +19,19 @@ export function toMessage(reply: Reply, number: number): Message;
  * @param {Uint8Array} data
  */
 export function parseObject(data: Uint8Array): any;
+/**
+ * Return a message that no consumer has delivered.
+ *
+ * @param {{subject: string, data: Uint8Array, headers: Record<string, string>, sequence?: number,
+ *   attempt?: number}} parts
+ */
+export function detachedMessage({ subject, data, headers, sequence, attempt }: {
+    subject: string;
+    data: Uint8Array;
+    headers: Record<string, string>;
+    sequence?: number;
+    attempt?: number;
+}): Message;
 /** @import { JsMsg, StreamInfo } from "@nats-io/jetstream" */
 /** @import { Position } from "./position.mjs" */
 export const NS_PER_MS: 1000000;

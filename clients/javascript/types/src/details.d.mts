@@ -2,8 +2,19 @@
 export class Change {
     /** @param {Content} content */
     constructor(content: Content);
+    /**
+     * Return the fields, with the message in the form that `restoreChange` reads.
+     *
+     * @this {DeliveredChange}
+     */
+    toJSON(this: DeliveredChange): object;
     #private;
 }
+/**
+ * The prototype of an update whose payload doesn't describe it. It warns a program that asks for the
+ * description. Unlike a getter, a proxy leaves `"updatedFields" in change` false.
+ */
+export const UNDESCRIBED: any;
 /**
  * A message's payload, after a large one was fetched.
  */
@@ -18,3 +29,4 @@ export type Content = {
      */
     format: "event" | "envelope" | "other";
 };
+import type { DeliveredChange } from "./change.mjs";

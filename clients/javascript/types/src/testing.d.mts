@@ -6,6 +6,7 @@
  * @property {object} [previousDocument]
  * @property {Record<string, unknown>} [updatedFields]
  * @property {string[]} [removedFields]
+ * @property {Record<string, string>} [headers]
  */
 /**
  * Return a change as a worker would deliver it: `makeChange("insert", { _id: 1 })`.
@@ -32,5 +33,6 @@ export type MakeChangeOptions = {
     previousDocument?: object | undefined;
     updatedFields?: Record<string, unknown> | undefined;
     removedFields?: string[] | undefined;
+    headers?: Record<string, string> | undefined;
 };
 import type { DeliveredChange } from "./change.mjs";

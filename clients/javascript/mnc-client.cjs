@@ -1,0 +1,4978 @@
+// Generated from src/ by npm run bundle. Do not edit.
+var __create = Object.create;
+var __defProp = Object.defineProperty;
+var __getOwnPropDesc = Object.getOwnPropertyDescriptor;
+var __getOwnPropNames = Object.getOwnPropertyNames;
+var __getProtoOf = Object.getPrototypeOf;
+var __hasOwnProp = Object.prototype.hasOwnProperty;
+var __commonJS = (cb, mod) => function __require() {
+  try {
+    return mod || (0, cb[__getOwnPropNames(cb)[0]])((mod = { exports: {} }).exports, mod), mod.exports;
+  } catch (e) {
+    throw mod = 0, e;
+  }
+};
+var __export = (target, all) => {
+  for (var name in all)
+    __defProp(target, name, { get: all[name], enumerable: true });
+};
+var __copyProps = (to, from, except, desc) => {
+  if (from && typeof from === "object" || typeof from === "function") {
+    for (let key of __getOwnPropNames(from))
+      if (!__hasOwnProp.call(to, key) && key !== except)
+        __defProp(to, key, { get: () => from[key], enumerable: !(desc = __getOwnPropDesc(from, key)) || desc.enumerable });
+  }
+  return to;
+};
+var __toESM = (mod, isNodeMode, target) => (target = mod != null ? __create(__getProtoOf(mod)) : {}, __copyProps(
+  // If the importer is in node compatibility mode or this is not an ESM
+  // file that has been converted to a CommonJS file using a Babel-
+  // compatible transform (i.e. "__esModule" has not been set), then set
+  // "default" to the CommonJS "module.exports" for node compatibility.
+  isNodeMode || !mod || !mod.__esModule ? __defProp(target, "default", { value: mod, enumerable: true }) : target,
+  mod
+));
+var __toCommonJS = (mod) => __copyProps(__defProp({}, "__esModule", { value: true }), mod);
+
+// src/load-bson.cjs
+var require_load_bson = __commonJS({
+  "src/load-bson.cjs"(exports2, module2) {
+    module2.exports = function loadBson2() {
+      try {
+        const { BSON } = require("mongodb");
+        return BSON?.EJSON ? BSON : require("node:module").createRequire(require.resolve("mongodb"))("bson");
+      } catch {
+      }
+      try {
+        return require("bson");
+      } catch (cause) {
+        throw new Error("a change's BSON fields need the package bson: npm install bson", { cause });
+      }
+    };
+  }
+});
+
+// mnc-client.mjs
+var mnc_client_exports = {};
+__export(mnc_client_exports, {
+  ChangesLostError: () => ChangesLostError,
+  DamagedPayloadError: () => DamagedPayloadError,
+  HistoryIncompleteError: () => HistoryIncompleteError,
+  NoDocumentError: () => NoDocumentError,
+  PermissionDeniedError: () => PermissionDeniedError,
+  WorkerState: () => WorkerState,
+  decode: () => decode,
+  follow: () => follow,
+  followChanges: () => followChanges,
+  makeChange: () => makeChange,
+  read: () => read,
+  restoreChange: () => restoreChange,
+  toId: () => toId,
+  toKey: () => toKey,
+  toToken: () => toToken,
+  work: () => work
+});
+module.exports = __toCommonJS(mnc_client_exports);
+
+// src/errors.mjs
+var import_node_util = require("node:util");
+var ChangesLostError = class extends Error {
+  name = "ChangesLostError";
+};
+var HistoryIncompleteError = class extends ChangesLostError {
+  name = "HistoryIncompleteError";
+};
+var workLost = (problem) => new ChangesLostError(`${problem}: see docs/workers.md#lost-changes`);
+var PermissionDeniedError = class extends Error {
+  name = "PermissionDeniedError";
+};
+var DamagedPayloadError = class extends Error {
+  name = "DamagedPayloadError";
+};
+var NoDocumentError = class extends Error {
+  name = "NoDocumentError";
+};
+var UnavailableError = class extends Error {
+};
+var NoRespondersError = class extends UnavailableError {
+};
+var NO_CONSUMER = 10014;
+var TOO_MANY_CONSUMERS = 10026;
+var STREAM_NOT_FOUND = 10059;
+var NO_TIER = 10120;
+var TOO_MANY_REPLICAS = 10126;
+var INACTIVE_TOO_LONG = 10153;
+var ApiError = class extends Error {
+  /**
+   * @param {{code: number, err_code: number, description: string}} error
+   * @param {string} verb
+   */
+  constructor({ code, err_code, description }, verb) {
+    super(`${description} (${verb})`);
+    this.name = err_code === STREAM_NOT_FOUND ? "StreamNotFoundError" : "JetStreamApiError";
+    this.status = code;
+    this.code = err_code;
+  }
+};
+var isNotFound = (error) => error instanceof ApiError && error.status === 404;
+var hasCode = (error, code) => error instanceof ApiError && error.code === code;
+var describeError = (error) => error instanceof Error && error.stack || (0, import_node_util.inspect)(error);
+var warn = (text) => process.emitWarning(text, "MncWarning");
+
+// src/delivery.mjs
+var NS_PER_MS = 1e6;
+var decoder = new TextDecoder();
+var toMs = (nanoseconds) => Number(nanoseconds / BigInt(NS_PER_MS));
+var Message = class {
+  /** @param {Omit<Reply, "json">} reply */
+  constructor({ subject, sid, data, headers, reply = "" }) {
+    const tokens = reply.split(".").slice(2);
+    const [domain, account_hash] = tokens.length > 7 ? tokens.splice(0, 2) : ["_", ""];
+    const [stream, consumer, count, seq, consumerSeq, timestamp, pending] = tokens;
+    this.subject = subject;
+    this.sid = sid;
+    this.data = data;
+    this.headers = headers;
+    this.reply = reply;
+    this.seq = Number(seq);
+    this.redelivered = Number(count) > 1;
+    this.timestampNanos = BigInt(timestamp);
+    this.info = {
+      domain: domain === "_" ? "" : domain,
+      account_hash,
+      stream,
+      consumer,
+      deliveryCount: Number(count),
+      redelivered: this.redelivered,
+      streamSequence: this.seq,
+      deliverySequence: Number(consumerSeq),
+      timestampNanos: Number(timestamp),
+      pending: Number(pending)
+    };
+  }
+  get time() {
+    return new Date(this.info.timestampNanos / NS_PER_MS);
+  }
+  get timestamp() {
+    return this.time.toISOString();
+  }
+  string() {
+    return decoder.decode(this.data);
+  }
+  json() {
+    return JSON.parse(this.string());
+  }
+  nak() {
+    warnOfNoEffect("nak");
+  }
+  term() {
+    warnOfNoEffect("term");
+  }
+  ack() {
+  }
+  next() {
+  }
+  working() {
+  }
+  async ackAck() {
+    return true;
+  }
+};
+function replyFor(model, seq, consumerSeq) {
+  const tokens = model.reply.split(".");
+  tokens.splice(tokens.length === 9 ? 4 : 6, 3, "1", String(seq), String(consumerSeq));
+  return tokens.join(".");
+}
+var warnedMethods = /* @__PURE__ */ new Set();
+function warnOfNoEffect(method) {
+  if (warnedMethods.has(method)) return;
+  warnedMethods.add(method);
+  warn(
+    `${method}() has no effect on this message: to have a change retried, use work() and throw an error in its handler`
+  );
+}
+function toMessage(reply, number) {
+  const message = new Message(reply);
+  if (message.info.deliverySequence === number) return message;
+  throw new UnavailableError("messages from NATS were lost in transit and must be read again");
+}
+var isTransient = ({ headers }) => !!(headers?.has("Nats-Rollup") || headers?.has("Nats-TTL"));
+function parseObject(data) {
+  try {
+    return data[0] === "{".charCodeAt(0) ? JSON.parse(decoder.decode(data)) : void 0;
+  } catch {
+    return void 0;
+  }
+}
+var StreamState = class {
+  /** @param {StreamInfo} info */
+  constructor({ cluster, config, created, state, ts }) {
+    this.leader = cluster?.leader ?? "";
+    this.createdS = Math.floor(Date.parse(created) / 1e3);
+    this.nowMs = Date.parse(String(ts));
+    this.firstSeq = state.first_seq;
+    this.firstMs = state.messages ? Date.parse(state.first_ts) : this.nowMs;
+    this.lastSeq = state.last_seq;
+    this.maxAgeMs = config.max_age / NS_PER_MS || Infinity;
+    this.evicts = config.discard === "old" && Math.max(config.max_msgs, config.max_bytes) > 0;
+    this.isCompacted = config.max_msgs_per_subject > 0;
+    this.keepsReadMessages = config.retention === "limits";
+    this.removesSingleMessages = this.isCompacted || !this.keepsReadMessages;
+    this.hasSubject = Object.keys(state.subjects ?? {}).length > 0;
+    this.hasMarkers = !!config.allow_atomic;
+    this.hasPinning = "_nats.level" in (config.metadata ?? {});
+  }
+  /** @param {number} storedMs */
+  isExpired(storedMs) {
+    return this.nowMs - storedMs >= this.maxAgeMs;
+  }
+};
+var NO_LINK = { events: "", previous: 0 };
+var resolveLink = (link, seq) => link < 0 ? seq + link : link;
+function detachedMessage({ subject, data, headers, sequence = 0, attempt = 1 }) {
+  const readers = (
+    /** @type {any} */
+    {
+      has: (name) => name in headers,
+      get: (name) => headers[name] ?? "",
+      keys: () => Object.keys(headers)
+    }
+  );
+  const reply = `$JS.ACK.cs.test.${attempt}.${sequence}.0.${Date.now()}000000.0`;
+  return new Message({ subject, sid: 0, data, headers: readers, reply });
+}
+
+// src/details.mjs
+var import_node_buffer = require("node:buffer");
+var import_node_querystring = require("node:querystring");
+var import_node_util2 = require("node:util");
+
+// src/bson-types.mjs
+var import_load_bson = __toESM(require_load_bson(), 1);
+
+// src/names.mjs
+var import_node_crypto = require("node:crypto");
+var digest = (data) => (0, import_node_crypto.createHash)("sha256").update(data).digest("hex");
+function escape(text) {
+  const toHex = (char) => `%${char.charCodeAt(0).toString(16).toUpperCase()}`;
+  return encodeURIComponent(text).replace(/[.!~*'()]/g, toHex).replaceAll("%40", "@");
+}
+var bounded = (token) => token.length > 200 ? `h:${digest(token)}` : token;
+function toName(collection) {
+  return bounded(escape(collection));
+}
+function splitName(name) {
+  const dot = name.indexOf(".");
+  return dot < 0 ? ["", name] : [name.slice(0, dot), name.slice(dot + 1)];
+}
+function toToken(id) {
+  if (typeof id === "bigint" || typeof id === "number" && Number.isInteger(id)) {
+    return BigInt(id).toString();
+  }
+  if (id && typeof id === "object" && "$oid" in id) return id.$oid;
+  if (id && typeof id === "object" && "$uuid" in id) return `u:${id.$uuid}`;
+  if (typeof id !== "string")
+    throw new TypeError(`an id of the type ${typeof id} is not supported`);
+  const isLikeOthers = /^([0-9A-Fa-f]{24}|-?[0-9]+|)$|^[a-z]:/.test(id);
+  const token = escape(id).replaceAll("%3A", ":");
+  return bounded(isLikeOthers || token.includes("%") ? `s:${token}` : token);
+}
+function toKey(id) {
+  return toToken(id).replaceAll("%", "==").replaceAll(":", "=3A").replaceAll("@", "=40");
+}
+function toId(key) {
+  const token = keyToToken(key);
+  if (!hasKnownId(token)) {
+    throw new RangeError(`the key ${key} can't be converted to an id: use the payload's id`);
+  }
+  if (/^[0-9a-f]{24}$/.test(token)) return { $oid: token };
+  if (/^-?[0-9]+$/.test(token)) return Number.isSafeInteger(+token) ? +token : BigInt(token);
+  if (token.startsWith("s:")) return decodeURIComponent(token.slice(2));
+  return token.startsWith("u:") ? { $uuid: token.slice(2) } : token;
+}
+function keyToToken(key) {
+  if (key.includes("(")) return key;
+  return key.replace(
+    /=(=|[0-9A-F]{2})/g,
+    (_, hex) => hex === "=" ? "%" : decodeURIComponent(`%${hex}`)
+  );
+}
+var hasKnownId = (token) => !/^(?![su])[a-z]:/.test(token);
+function covers(wide, narrow) {
+  if (wide === narrow) return true;
+  const [wides, narrows] = [wide.split("."), narrow.split(".")];
+  for (const [index, token] of wides.entries()) {
+    const other = narrows[index];
+    if (other === void 0) return false;
+    if (token === ">") return true;
+    if (other === ">" || token !== "*" && token !== other) return false;
+  }
+  return wides.length === narrows.length;
+}
+function checkStreamName(stream) {
+  if (!/^[^\s.*>]+$/.test(stream ?? "")) throw new TypeError(`"${stream}" is not a stream's name`);
+}
+
+// src/bson-types.mjs
+var CONSTANTS = {
+  true: true,
+  false: false,
+  null: null,
+  minKey: { $minKey: 1 },
+  maxKey: { $maxKey: 1 }
+};
+var STRING_OR_NUMBER = /"[^"\\]*(?:\\.[^"\\]*)*"|-?\d[\d.eE+-]*/g;
+var TYPE_KEY = /^\$(oid|uuid|binary|date|number(Int|Double|Decimal)|timestamp|regex|regularExpression|code|m(in|ax)Key)$/;
+var loaded;
+var bson = () => loaded ??= (0, import_load_bson.default)();
+function parseExactly(text) {
+  const wrap = (token) => /^-?\d{16,}$/.test(token) ? `{"$numberLong":"${token}"}` : token;
+  return JSON.parse(text.replace(STRING_OR_NUMBER, wrap));
+}
+function toBson(value) {
+  const { DBRef, EJSON, Long } = bson();
+  if (typeof value === "bigint") {
+    const isLong = !Number.isSafeInteger(Number(value)) && BigInt.asIntN(64, value) === value;
+    return isLong ? Long.fromString(String(value)) : Number(value);
+  }
+  if (!value || typeof value !== "object") return value;
+  if (Array.isArray(value)) return value.map(toBson);
+  if (typeof value.$numberLong === "string") return toBson(BigInt(value.$numberLong));
+  const entries = value instanceof Map ? [...value] : Object.entries(value);
+  if (TYPE_KEY.test(entries[0]?.[0])) {
+    return EJSON.deserialize(value, { relaxed: true, legacy: "$type" in value });
+  }
+  const fields = new Map(entries.map(([name, it]) => [name, toBson(it)]));
+  const object = Object.fromEntries(fields);
+  if (typeof object.$ref === "string" && "$id" in object) {
+    const { $ref, $id, $db, ...others } = object;
+    return new DBRef($ref, $id, $db, others);
+  }
+  return Object.keys(object).every((name, index) => name === entries[index][0]) ? object : fields;
+}
+function parseToken(token) {
+  return takeValue(token.match(/[^(),=]*[(=]|[^(),=]+|\)/g) ?? []);
+}
+function takeValue(parts) {
+  const part = String(parts.shift());
+  if (part === "d:(" || part === "a:(") {
+    const isDocument = part === "d:(";
+    const members = /* @__PURE__ */ new Map();
+    while (parts.length && parts[0] !== ")") {
+      const name = isDocument ? decodeURIComponent(String(parts.shift()).slice(0, -1)) : members.size;
+      members.set(name, takeValue(parts));
+    }
+    parts.shift();
+    return isDocument ? members : [...members.values()];
+  }
+  const text = decodeURIComponent(part).slice(2);
+  const [first, second] = text.split(":");
+  switch (part.slice(0, 2)) {
+    case "k:":
+      return CONSTANTS[text];
+    case "f:":
+      return Number(text);
+    case "n:":
+      return { $numberDecimal: text };
+    case "t:":
+      return { $date: text.includes("T") ? text : { $numberLong: text } };
+    case "c:":
+      return { $timestamp: { t: Number(first), i: Number(second) } };
+    case "b:":
+      return { $binary: { base64: Buffer.from(second, "hex").toString("base64"), subType: first } };
+    default:
+      return toId(part);
+  }
+}
+
+// src/details.mjs
+var RESERVED_HEADER = /^(Nats-|Mnc-|KV-|ce-|content-type$)/;
+var DETAILS = {
+  database: (change, content) => namespaceOf(change, content)[0],
+  collection: (change, content) => namespaceOf(change, content)[1],
+  changeId: ({ eventId, message }) => message.headers?.has("Mnc-Rewind") ? eventId.replace(/:[^:]*$/, "") : eventId,
+  unmatched: ({ message }) => !!message.headers?.has("Mnc-Unmatched"),
+  payload: (_, { payload }) => payload,
+  headers(change) {
+    const copied = headersOf(change).filter(([name]) => !RESERVED_HEADER.test(name));
+    return Object.fromEntries(copied.map(([name, value]) => [name, (0, import_node_querystring.unescape)(value)]));
+  },
+  time({ message }, { format, body }) {
+    const { wallTime, clusterTime } = format === "event" ? body : (
+      /** @type {any} */
+      {}
+    );
+    const date = message.headers?.get("ce-time") || wallTime?.$date;
+    if (date) return new Date(date.$numberLong ? Number(date.$numberLong) : date);
+    return clusterTime?.$timestamp && new Date(clusterTime.$timestamp.t * 1e3);
+  },
+  bsonId(change, content) {
+    if (!change.key) return void 0;
+    try {
+      return toBson(parseToken(change.key));
+    } catch (error) {
+      if (!(error instanceof RangeError)) throw error;
+      if (content.format === "other") return toBson(change.id);
+      return bsonField(content, "documentKey", "after")?._id ?? toBson(change.id);
+    }
+  },
+  bsonDocument(change, content) {
+    if (change.action !== "upsert") return void 0;
+    if (content.format !== "other") return bsonField(content, "fullDocument", "after");
+    const document = toBson(parseExactly(decoder.decode(content.payload)));
+    const text = (0, import_node_querystring.unescape)(change.message.headers?.get("ce-subject") ?? "");
+    const isOwnId = (0, import_node_util2.isDeepStrictEqual)(document._id, parseObject(Buffer.from(text)) ?? text);
+    return isOwnId ? { ...document, _id: change.bsonId } : document;
+  },
+  bsonPreviousDocument: ({ previousDocument }, content) => previousDocument && bsonField(content, "fullDocumentBeforeChange", "before")
+};
+var Change = class {
+  #content;
+  /** @type {Record<string, unknown> | undefined} */
+  #known;
+  /** @param {Content} content */
+  constructor(content) {
+    this.#content = content;
+  }
+  /**
+   * Return the fields, with the message in the form that `restoreChange` reads.
+   *
+   * @this {DeliveredChange}
+   */
+  toJSON() {
+    const { changeId, database, collection } = this;
+    const data = Buffer.from(this.payload);
+    const message = {
+      subject: this.message.subject,
+      headers: Object.fromEntries(headersOf(this)),
+      ...(0, import_node_buffer.isUtf8)(data) ? { payload: data.toString() } : { payloadBase64: data.toString("base64") }
+    };
+    const id = typeof this.id === "bigint" ? String(this.id) : this.id;
+    return (
+      /** @type {object} */
+      { ...this, id, changeId, database, collection, message }
+    );
+  }
+  static {
+    for (const [name, compute] of Object.entries(DETAILS)) {
+      Object.defineProperty(this.prototype, name, {
+        /** @this {Change & DeliveredChange} */
+        get() {
+          this.#known ??= {};
+          return this.#known[name] ??= compute(this, this.#content);
+        },
+        // Applications add fields to their changes, and may have chosen the same names.
+        set(value) {
+          const ordinary = { writable: true, enumerable: true, configurable: true };
+          Object.defineProperty(this, name, { value, ...ordinary });
+        }
+      });
+    }
+  }
+};
+var unwarned = /* @__PURE__ */ new Set(["previousDocument", "updatedFields", "removedFields"]);
+var UNDESCRIBED = new Proxy(Object.create(Change.prototype), {
+  get(target, name, change) {
+    if (unwarned.delete(name)) {
+      warn(
+        `${String(name)} is always undefined for ${change.collection}, because its messages have only the document: set NATS_PAYLOAD to event, which is the default`
+      );
+    }
+    return Reflect.get(target, name, change);
+  }
+});
+var headersOf = ({ message: { headers } }) => headers?.keys().map((name) => [name, headers.get(name)]) ?? [];
+function namespaceOf(change, { format, body }) {
+  const { headers, subject } = change.message;
+  const source = headers?.get("ce-source");
+  const ns = format === "event" ? body.ns : void 0;
+  const [database = "", collection = ""] = source ? source.slice(1).split("/").map((it) => (0, import_node_querystring.unescape)(it)) : [ns?.db, ns?.coll];
+  let name = "";
+  if (change.operation === "rename" || change.operation === "dropDatabase") {
+    name = change.changeId.replace(/^(sha256:)?[^:]*:?/, "");
+  }
+  if (!name && !collection && !headers?.has("Mnc-Id")) name = subject.split(".")[1] ?? "";
+  const [namedDatabase, namedCollection] = splitName((0, import_node_querystring.unescape)(name));
+  return [namedDatabase || database, namedCollection || collection];
+}
+function bsonField({ format, body, payload }, inEvent, inEnvelope) {
+  if (format === "envelope") return toBson(parseExactly(body[inEnvelope] ?? "null"));
+  return toBson(parseExactly(decoder.decode(payload))[inEvent]);
+}
+
+// src/session.mjs
+var import_node_crypto2 = require("node:crypto");
+var import_promises2 = require("node:timers/promises");
+
+// src/outage.mjs
+var import_promises = require("node:timers/promises");
+var TIMEOUTS_MS = [4e3, 4e3, 8e3, 16e3, 32e3];
+var PING_MS = 1e4;
+var MISSING = [10035, 10039, 10059, 10076];
+var UNSUPPORTED = [10010, 10036];
+var TRANSIENT = [
+  ...[10118, 10119, 10194, 10195],
+  // the stream or the consumer is offline
+  ...[10007, 10009, 10041, 10124, 10202, 10226],
+  // the cluster is changing
+  ...[10012, 10014, 10049, 10051, 10096, 10104],
+  // a server is still setting up the stream
+  ...[10002, 10026, 10028, 10047]
+  // a limit is reached
+];
+function classify(status, code) {
+  if (MISSING.includes(code)) return "missing";
+  const isBusy = (status === 429 || status === 503) && !UNSUPPORTED.includes(code);
+  return isBusy || TRANSIENT.includes(code) ? "transient" : "permanent";
+}
+function isWorthRetrying(error, isStreamKnown) {
+  if (!(error instanceof ApiError)) return error instanceof UnavailableError;
+  const kind = classify(error.status, error.code);
+  return kind === "transient" || kind === "missing" && isStreamKnown;
+}
+var pinged = /* @__PURE__ */ new WeakSet();
+async function replaceIfDead(connection, timeoutMs) {
+  if (pinged.has(connection) || connection.options?.reconnect === false) return;
+  pinged.add(connection);
+  try {
+    const { inBytes } = connection.stats();
+    const silence = (0, import_promises.setTimeout)(timeoutMs, null, { ref: false }).then(
+      () => (0, import_promises.setTimeout)(100, true, { ref: false })
+    );
+    const isSilent = await Promise.race([silence, connection.flush().then(() => false)]);
+    if (isSilent && connection.stats().inBytes === inBytes) {
+      warn(`NATS hasn't answered a ping for ${timeoutMs / 1e3} s: reconnecting`);
+      const socket = connection.protocol?.transport?.socket;
+      await connection.reconnect();
+      socket?.destroy?.();
+    }
+  } catch {
+  } finally {
+    pinged.delete(connection);
+  }
+}
+var Outage = class {
+  #failures = 0;
+  #silences = 0;
+  get timeoutMs() {
+    return TIMEOUTS_MS[Math.min(this.#silences, TIMEOUTS_MS.length - 1)];
+  }
+  /** Whether the outage is more than a leader election or a quick reconnect. */
+  get isPersistent() {
+    return this.#failures >= 5 || this.#silences >= 2;
+  }
+  /**
+   * Record that a request has timed out, and check the connection while the retries continue.
+   *
+   * @param {NatsConnection} connection
+   */
+  countSilence(connection) {
+    replaceIfDead(connection, PING_MS + this.timeoutMs);
+    this.#silences++;
+  }
+  /**
+   * Wait before the next attempt, and warn if the outage lasts.
+   *
+   * @param {string} stream
+   * @param {Error} error
+   */
+  async pause(stream, error) {
+    if (++this.#failures % 30 === 5) warn(`waiting for the stream ${stream}: ${error.message}`);
+    await (0, import_promises.setTimeout)(Math.min(1e3, 50 * this.#failures ** 2));
+  }
+  end() {
+    this.#failures = this.#silences = 0;
+  }
+};
+
+// src/session.mjs
+var PULL_WAIT_MS = 1e3;
+var LAST_STATUS_MS = 1250;
+var LARGE_MESSAGE_MS = 6e4;
+var INACTIVE_MS = 3e4;
+var CREATE_ATTEMPTS = 20;
+var ATTEMPTS_WITHOUT_SLOT = 6;
+var SLOT_POLL_MS = 250;
+var PULL_MESSAGES = 1e3;
+var MIN_PULL_BYTES = 128 * 2 ** 10;
+var MAX_PULL_BYTES = 8 * 2 ** 20;
+var PULL_MS = 2e3;
+var STALLED = "Nats-Consumer-Stalled";
+var Api = class {
+  /** Whether a missing stream is worth waiting for, because it has existed. */
+  isStreamKnown = false;
+  /** Version 1.0 created consumers without a name, so its users may only have that permission. */
+  #usesUnnamedConsumers = false;
+  /** @type {Set<Consumer>} */
+  #consumers = /* @__PURE__ */ new Set();
+  outage = new Outage();
+  /**
+   * @param {NatsConnection} connection
+   * @param {string} stream
+   * @param {RequestOptions} options
+   */
+  constructor(connection, stream, { signal, apiPrefix = "$JS.API" }) {
+    this.connection = connection;
+    this.stream = stream;
+    this.signal = signal;
+    this.prefix = apiPrefix;
+  }
+  /**
+   * Call `attempt` until NATS is available. Any failure releases all consumers.
+   *
+   * @template T
+   * @param {() => Promise<T>} attempt
+   */
+  async retry(attempt) {
+    for (; ; ) {
+      try {
+        return await attempt();
+      } catch (error) {
+        await this.recover(error);
+      }
+    }
+  }
+  /**
+   * Pause before the next attempt, or throw `error` if waiting can't fix it.
+   *
+   * @param {any} error
+   */
+  async recover(error) {
+    this.releaseAll();
+    if (!isWorthRetrying(error, this.isStreamKnown)) throw error;
+    await this.outage.pause(this.stream, error);
+  }
+  /**
+   * Send a request, and pass each reply to `receive` until that returns true. Fails on a denial, a
+   * reconnect, an abort, or the server's silence.
+   *
+   * @param {string} verb
+   * @param {object | undefined} body Or a function that makes it from the subject of the replies.
+   * @param {(reply: Reply) => boolean} receive
+   * @param {number} [minTimeoutMs]
+   * @returns {Promise<void>}
+   */
+  exchange(verb, body, receive, minTimeoutMs = 0) {
+    return this.#send([[`${this.prefix}.${verb}`, body]], receive, { minTimeoutMs });
+  }
+  /**
+   * Pull from a durable consumer, and return the status if the server has ended the pull early.
+   *
+   * @param {string} consumer
+   * @param {{batch: number}} request
+   * @param {PullInbox} pullInbox Takes the messages.
+   * @returns {Promise<Reply["headers"]>}
+   */
+  async pull(consumer, request, pullInbox) {
+    const subject = `${this.prefix}.CONSUMER.MSG.NEXT.${this.stream}.${consumer}`;
+    let status;
+    let wanted = request.batch;
+    const receive = (reply) => {
+      if (!reply.reply) status = reply.headers;
+      return !reply.reply || --wanted === 0;
+    };
+    await this.#send([[subject, request]], receive, { pullInbox });
+    return status;
+  }
+  /**
+   * Send acknowledgements, and wait until all are confirmed.
+   *
+   * @param {[subject: string, answer: string][]} answers
+   */
+  answer(answers) {
+    let unconfirmed = answers.length;
+    return this.#send(answers, () => --unconfirmed === 0);
+  }
+  /**
+   * Work like `exchange`, for several requests with any subjects. A string is sent as it is.
+   *
+   * @param {[subject: string, body: object | string | undefined][]} requests
+   * @param {(reply: Reply) => boolean} receive
+   * @param {{minTimeoutMs?: number, pullInbox?: PullInbox}} options
+   */
+  async #send(requests, receive, { minTimeoutMs = 0, pullInbox } = {}) {
+    const { connection, signal } = this;
+    signal?.throwIfAborted();
+    const inbox = pullInbox?.nextSubject() ?? newInbox(connection);
+    const needed = /* @__PURE__ */ new Set([requests[0][0], pullInbox?.filter ?? inbox]);
+    const listeners = statusListeners(connection);
+    const cleanups = [];
+    try {
+      await new Promise((finish, fail) => {
+        const { timeoutMs } = this.outage;
+        const onSilence = () => {
+          this.outage.countSilence(connection);
+          fail(new UnavailableError("JetStream doesn't answer"));
+        };
+        const timer = setTimeout(onSilence, Math.max(timeoutMs, minTimeoutMs));
+        let lastStatus;
+        const onAbort = () => fail(signal?.reason);
+        const onStatus = ({ type, error }) => {
+          if (type === "reconnect" || type === "close") fail(new UnavailableError(type));
+          if (error?.name !== "PermissionViolationError" || !needed.has(error.subject)) return;
+          const verb = error.operation === "publish" ? "publish" : "subscribe";
+          const subject = error.subject.replace(/^(\$JS\.ACK\..+)(\.\d+){5}$/, "$1.>");
+          const text = `the NATS user lacks the permission to ${verb} to ${subject}`;
+          fail(new PermissionDeniedError(`${text}: see docs/clients.md#permissions`));
+        };
+        listeners.add(onStatus);
+        signal?.addEventListener("abort", onAbort);
+        cleanups.push(() => {
+          clearTimeout(timer);
+          clearTimeout(lastStatus);
+          listeners.delete(onStatus);
+          signal?.removeEventListener("abort", onAbort);
+        });
+        const callback = (error, reply) => {
+          if (error) return;
+          timer.refresh();
+          try {
+            const isUnheard = !reply.reply && reply.headers?.code === 503;
+            if (isUnheard) throw new NoRespondersError("no server offers JetStream");
+            if (reply.headers?.has(STALLED)) needed.add(reply.headers.get(STALLED));
+            if (receive(reply)) finish(void 0);
+            else if (pullInbox)
+              lastStatus = lastStatus?.refresh() ?? setTimeout(finish, LAST_STATUS_MS);
+          } catch (error2) {
+            fail(error2);
+          }
+        };
+        const replies = (pullInbox ?? connection).subscribe(inbox, { callback });
+        cleanups.push(() => replies.unsubscribe());
+        for (const [subject, body] of requests) {
+          const request = typeof body === "function" ? body(inbox) : body;
+          const data = typeof request === "object" ? JSON.stringify(request) : request;
+          connection.publish(subject, data, { reply: inbox });
+        }
+      });
+    } finally {
+      for (const cleanup of cleanups) cleanup();
+    }
+  }
+  /**
+   * Return the answer to a request. Throws ApiError if that is an error.
+   *
+   * @param {string} verb
+   * @param {object} [body]
+   * @returns {Promise<any>}
+   */
+  async request(verb, body) {
+    let answer;
+    await this.exchange(verb, body, (reply) => Boolean(answer = reply.json()));
+    if (answer.error) throw new ApiError(answer.error, verb);
+    return answer;
+  }
+  /** @param {string} [subject] The subject that `hasSubject` is about. */
+  async streamState(subject) {
+    const info = await this.request(`STREAM.INFO.${this.stream}`, { subjects_filter: subject });
+    if (info.cluster?.name && !info.cluster.leader) {
+      throw new UnavailableError("the stream has no leader");
+    }
+    return new StreamState(info);
+  }
+  /**
+   * Return a consumer on the server `host`, or on any if that is empty. JetStream chooses a random
+   * server of the stream, so this takes several attempts.
+   *
+   * @param {string} subject
+   * @param {string} host
+   * @param {object} start
+   */
+  async createConsumer(subject, host, start) {
+    const config = {
+      ...subject === ">" ? {} : { filter_subject: subject },
+      ...start,
+      ack_policy: "none",
+      inactive_threshold: INACTIVE_MS * NS_PER_MS,
+      mem_storage: true
+      // so that it doesn't outlive a restart that loses messages
+    };
+    const replicas = [3, 5, 2, 4];
+    let problem = "no consumer was placed on the stream's leader";
+    for (let attempt = 1; attempt <= CREATE_ATTEMPTS; attempt++) {
+      try {
+        const consumer = await (this.#usesUnnamedConsumers ? this.#create(config) : orIfDenied(
+          () => this.#create({ ...config, name: newConsumerName() }),
+          () => this.#create(config)
+        ));
+        if (!host || !consumer.host || consumer.host === host) return consumer;
+        this.release(consumer);
+      } catch (error) {
+        if (!(error instanceof ApiError)) throw error;
+        problem = error.message;
+        if (error.code === INACTIVE_TOO_LONG) {
+          config.inactive_threshold = 0;
+        } else if ([NO_TIER, TOO_MANY_REPLICAS].includes(error.code) && replicas.length) {
+          config.num_replicas = replicas.shift();
+        } else if (error.code === TOO_MANY_CONSUMERS) {
+          if (attempt >= ATTEMPTS_WITHOUT_SLOT) this.releaseAll();
+          await (0, import_promises2.setTimeout)(SLOT_POLL_MS);
+        } else if (isNotFound(error)) {
+          break;
+        } else throw error;
+      }
+    }
+    throw new UnavailableError(problem);
+  }
+  /** @param {Record<string, any>} config */
+  async #create(config) {
+    const consumer = new Consumer(this, { ...config });
+    if (config.name) this.#consumers.add(consumer);
+    try {
+      await consumer.create();
+    } catch (error) {
+      const wasRejected = error instanceof ApiError || error instanceof PermissionDeniedError;
+      if (wasRejected) this.#consumers.delete(consumer);
+      throw error;
+    }
+    this.#consumers.add(consumer);
+    this.#usesUnnamedConsumers = !config.name;
+    return consumer;
+  }
+  /** @param {Consumer} consumer */
+  has(consumer) {
+    return this.#consumers.has(consumer);
+  }
+  /**
+   * Make the server delete a consumer within a second. Shortening the consumer's life needs no
+   * permission beyond the one to create it.
+   *
+   * @param {Consumer} consumer
+   */
+  release(consumer) {
+    this.#consumers.delete(consumer);
+    const config = { ...consumer.config, inactive_threshold: NS_PER_MS };
+    const body = JSON.stringify({ stream_name: this.stream, config, action: "update" });
+    const subject = `${this.prefix}.${consumer.createVerb}`;
+    try {
+      this.connection.publish(subject, body, { reply: newInbox(this.connection) });
+    } catch {
+    }
+  }
+  releaseAll() {
+    for (const consumer of this.#consumers) this.release(consumer);
+  }
+  /**
+   * Return the first message that a consumer with these settings delivers, or null.
+   *
+   * MSG.GET would be simpler, but its permission can't be limited to a subject.
+   *
+   * @param {string} subject
+   * @param {string} leader
+   * @param {object} start
+   */
+  async find(subject, leader, start) {
+    const consumer = await this.createConsumer(subject, leader, start);
+    const [message] = consumer.pending ? await consumer.pull(PULL_WAIT_MS, 1) : [null];
+    this.release(consumer);
+    if (message !== void 0) return message;
+    throw new UnavailableError("a message was removed while it was being read");
+  }
+};
+var PullInbox = class {
+  /** @type {{unsubscribe(): void} | undefined} */
+  #subscription;
+  /** @type {{subject: string, callback: Callback} | undefined} */
+  #pull;
+  #pulls = 0;
+  #connection;
+  #deliver;
+  #prefix;
+  /**
+   * @param {NatsConnection} connection
+   * @param {(reply: Reply) => void} deliver Takes each message, and must not throw.
+   */
+  constructor(connection, deliver) {
+    this.#connection = connection;
+    this.#deliver = deliver;
+    this.#prefix = newInbox(connection);
+    this.filter = `${this.#prefix}.*`;
+  }
+  /** Each pull has its own subject, because a status may trail an earlier pull. */
+  nextSubject() {
+    return `${this.#prefix}.${++this.#pulls}`;
+  }
+  /**
+   * Show the current pull its status, and all messages: a message doesn't name its pull.
+   *
+   * @param {string} subject
+   * @param {{callback: Callback}} options
+   */
+  subscribe(subject, { callback }) {
+    this.#subscription ??= this.#connection.subscribe(this.filter, { callback: this.#receive });
+    this.#pull = { subject, callback };
+    return { unsubscribe: () => this.#pull = void 0 };
+  }
+  /** @type {Callback} */
+  #receive = (error, reply) => {
+    if (error) return this.close();
+    if (reply.reply) this.#deliver(reply);
+    if (reply.reply || reply.subject === this.#pull?.subject) this.#pull?.callback(null, reply);
+  };
+  close() {
+    this.#subscription?.unsubscribe();
+    this.#subscription = void 0;
+  }
+};
+async function orIfDenied(preferred, fallback) {
+  try {
+    return await preferred();
+  } catch (denial) {
+    if (!(denial instanceof PermissionDeniedError)) throw denial;
+    return fallback().catch((error) => {
+      throw error instanceof PermissionDeniedError ? denial : error;
+    });
+  }
+}
+var Consumer = class {
+  /** The name of the consumer's server, which is empty outside of a cluster. */
+  host = "";
+  /** The number of pending messages, as last reported by the server. */
+  pending = 0;
+  #delivered = 0;
+  #maxBatch = PULL_MESSAGES;
+  #maxBytes = MIN_PULL_BYTES;
+  /**
+   * @param {Api} api
+   * @param {Record<string, any>} config
+   */
+  constructor(api, config) {
+    this.api = api;
+    this.config = config;
+    const named = config.name ? [config.name, config.filter_subject].filter((it) => it !== void 0) : [];
+    this.createVerb = ["CONSUMER.CREATE", api.stream, ...named].join(".");
+  }
+  async create() {
+    const { api, config } = this;
+    const info = await api.request(this.createVerb, { stream_name: api.stream, config });
+    config.name = info.name;
+    this.host = info.cluster?.leader ?? "";
+    this.pending = info.num_pending;
+    this.#maxBatch = Math.min(PULL_MESSAGES, info.config.max_batch || Infinity);
+  }
+  /**
+   * Return the pending messages, or wait up to `waitMs` for one. None were lost in transit.
+   *
+   * @param {number} waitMs
+   * @param {number} [limit]
+   * @returns {Promise<Message[]>}
+   */
+  async pull(waitMs, limit = Infinity) {
+    const [werePending, beganMs] = [this.pending > 0, performance.now()];
+    const batch = Math.max(1, Math.min(this.pending, this.#maxBatch, limit));
+    let { messages, status } = await this.#request(batch, waitMs, this.#maxBytes);
+    if (!messages.length && status.includes("MaxBytes")) {
+      ({ messages } = await this.#request(1, waitMs, 0));
+    }
+    this.pending = messages.at(-1)?.info.pending ?? 0;
+    if (werePending && !messages.length) return this.pull(waitMs, limit);
+    if (werePending) this.#pace(messages, performance.now() - beganMs);
+    return messages;
+  }
+  /**
+   * Return the messages of one pull, and the description of the status that ended it.
+   *
+   * @param {number} batch
+   * @param {number} waitMs
+   * @param {number} maxBytes
+   */
+  async #request(batch, waitMs, maxBytes) {
+    const verb = `CONSUMER.MSG.NEXT.${this.api.stream}.${this.config.name}`;
+    const request = { batch, max_bytes: maxBytes, expires: Math.round(waitMs * NS_PER_MS) };
+    const messages = [];
+    let status = "";
+    const receive = (reply) => {
+      if (!reply.reply) {
+        status = reply.headers?.description ?? "";
+        const unsent = Number(reply.headers?.get("Nats-Pending-Messages") || NaN);
+        if (unsent + messages.length === batch) return true;
+        throw new UnavailableError(status || "a pull was cut short");
+      }
+      return messages.push(toMessage(reply, ++this.#delivered)) === batch;
+    };
+    for (const pausesMs = [20, 100]; ; ) {
+      try {
+        await this.api.exchange(verb, request, receive, maxBytes ? 0 : LARGE_MESSAGE_MS);
+        return { messages, status };
+      } catch (error) {
+        const isEarly = error instanceof NoRespondersError && !this.#delivered;
+        if (!isEarly || !pausesMs.length) throw error;
+        await (0, import_promises2.setTimeout)(pausesMs.shift());
+      }
+    }
+  }
+  /**
+   * Size the next pull by the speed of the last one.
+   *
+   * @param {Message[]} messages
+   * @param {number} tookMs
+   */
+  #pace(messages, tookMs) {
+    const bytes = messages.reduce((sum, { data }) => sum + data.length + 256, 0);
+    const fitting = Math.floor(bytes * PULL_MS / Math.max(tookMs, PULL_MS / 4));
+    const wanted = tookMs > PULL_MS ? fitting : Math.max(fitting, this.#maxBytes);
+    this.#maxBytes = Math.min(Math.max(wanted, MIN_PULL_BYTES), MAX_PULL_BYTES);
+  }
+};
+var listenersByConnection = /* @__PURE__ */ new WeakMap();
+function statusListeners(connection) {
+  const known = listenersByConnection.get(connection);
+  if (known) return known;
+  const listeners = /* @__PURE__ */ new Set();
+  listenersByConnection.set(connection, listeners);
+  const statuses = connection.status();
+  (async () => {
+    for await (const status of statuses) for (const listener of listeners) listener(status);
+  })().catch(() => {
+  });
+  return listeners;
+}
+var newInbox = (connection) => `${connection.options?.inboxPrefix ?? "_INBOX"}.${uniqueName()}`;
+var uniqueName = () => (0, import_node_crypto2.randomBytes)(11).toString("hex");
+var newConsumerName = () => `mnc-${uniqueName()}`;
+
+// src/large-payloads.mjs
+async function read(connection, data, options = {}) {
+  const text = decoder.decode(data);
+  const isReference = text.startsWith('{"_id":{"_data":') && text.includes('"payload":{"bucket":');
+  const { bucket, object, sha256 } = isReference && JSON.parse(text).payload || {};
+  if (!sha256) return data;
+  const api = new Api(connection, `OBJ_${bucket}`, options);
+  const payload = await api.retry(
+    () => readObject(api, bucket, object).catch(
+      (error) => isNotFound(error) ? null : Promise.reject(error)
+    )
+  );
+  if (payload && digest(payload) === sha256) return payload;
+  throw new DamagedPayloadError(
+    `the object of a large payload in the bucket ${bucket} ${payload ? "has changed" : "is gone"}: skip this message with \`yieldUnreadable\`, and run \`mnc snapshot\` for the collection`
+  );
+}
+async function readObject(api, bucket, name) {
+  const verb = `STREAM.MSG.GET.${api.stream}`;
+  const encodedName = Buffer.from(name).toString("base64").replaceAll("+", "-").replaceAll("/", "_");
+  const query = { last_by_subj: `$O.${bucket}.M.${encodedName}` };
+  const { message: stored } = await api.request(verb, query);
+  const meta = parseObject(Buffer.from(stored.data ?? "", "base64"));
+  if (!meta || meta.deleted) return null;
+  const subject = `$O.${bucket}.C.${meta.nuid}`;
+  const chunks = await orIfDenied(
+    () => pullAll(api, subject, meta.chunks),
+    () => receiveAll(api, subject, meta.chunks)
+  );
+  if (chunks.length >= meta.chunks) return Buffer.concat(chunks.map(({ data }) => data));
+  if ((await api.request(verb, query)).message.seq !== stored.seq) {
+    throw new UnavailableError("a large payload was replaced while it was being read");
+  }
+  await api.request(verb, { seq: (chunks.at(-1)?.seq ?? 0) + 1, next_by_subj: subject });
+  throw new UnavailableError("a large payload came from a replica that is catching up");
+}
+async function pullAll(api, subject, count) {
+  const consumer = await api.createConsumer(subject, "", { deliver_policy: "all" });
+  const messages = [];
+  try {
+    while (messages.length < count && consumer.pending) {
+      messages.push(...await consumer.pull(PULL_WAIT_MS));
+    }
+  } finally {
+    api.release(consumer);
+  }
+  return messages;
+}
+async function receiveAll(api, subject, count) {
+  await api.streamState();
+  return orIfDenied(
+    () => receiveAs(api, newConsumerName(), subject, count),
+    () => receiveAs(api, void 0, subject, count)
+  );
+}
+async function receiveAs(api, name, subject, count) {
+  const verb = ["CONSUMER.CREATE", api.stream, ...name ? [name, subject] : []].join(".");
+  const body = (inbox) => ({
+    stream_name: api.stream,
+    config: {
+      name,
+      filter_subject: subject,
+      deliver_subject: inbox,
+      ack_policy: "none",
+      flow_control: true,
+      idle_heartbeat: 1e3 * NS_PER_MS,
+      inactive_threshold: 500 * NS_PER_MS,
+      mem_storage: true
+    }
+  });
+  const messages = [];
+  const receive = (reply) => {
+    if (reply.headers?.code) {
+      const flowControl = reply.reply || reply.headers.get(STALLED);
+      if (flowControl) api.connection.publish(flowControl);
+      return !flowControl;
+    }
+    if (reply.reply) return messages.push(toMessage(reply, messages.length + 1)) === count;
+    const { error } = (
+      /** @type {any} */
+      reply.json()
+    );
+    if (error) throw new ApiError(error, verb);
+    return false;
+  };
+  await api.exchange(verb, body, receive, LARGE_MESSAGE_MS);
+  return messages;
+}
+
+// src/decoding.mjs
+var DOCUMENT_OPERATIONS = /* @__PURE__ */ new Set(["insert", "update", "replace", "delete", "read"]);
+var COLLECTION_ACTIONS = {
+  drop: "clear",
+  rename: "clear",
+  dropDatabase: "clear",
+  snapshotBegin: "snapshot_begin",
+  snapshotEnd: "snapshot_end"
+};
+var UUID = /^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$/;
+async function decode(connection, message, options = {}) {
+  const { headers, subject, data } = message;
+  const isMarker = !headers?.has("Mnc-Id") && /^[^.]+_position\.[^.]+$/.test(subject);
+  if (isMarker || headers?.has("Nats-Marker-Reason")) {
+    return newChange(message, opaque(data), { operation: "", action: "none" });
+  }
+  if (headers?.has("Mnc-Dead-Letter")) {
+    const error = new NoDocumentError("the message is a dead letter: run `mnc dead-letters`");
+    return newChange(message, opaque(data), { operation: "", action: "unreadable", error });
+  }
+  try {
+    const isLarge = headers?.has("Mnc-Payload");
+    return decodeEvent(message, isLarge ? await read(connection, data, options) : data);
+  } catch (error) {
+    if (!isUnreadable(error)) throw error;
+    return toUnreadable(message, data, error);
+  }
+}
+function decodeEvent(message, payload) {
+  try {
+    return toChange(message, payload);
+  } catch (error) {
+    if (!isUnreadable(error)) throw error;
+    return toUnreadable(message, payload, error);
+  }
+}
+function toChange(message, payload) {
+  const content = contentOf(message, payload);
+  const { body, format } = content;
+  const operation = operationOf(message, body);
+  if (!operation) throw noDocument(message);
+  if (!DOCUMENT_OPERATIONS.has(operation)) {
+    return newChange(message, content, {
+      operation,
+      action: COLLECTION_ACTIONS[operation] ?? "none"
+    });
+  }
+  const isDelete = operation === "delete";
+  let document;
+  if (isDelete || !payload.length) document = null;
+  else if (format === "event") document = body.fullDocument;
+  else if (format === "envelope") document = JSON.parse(body.after);
+  else if (body && "_id" in body) document = body;
+  const mayLackDocument = isDelete || operation === "update";
+  if (document === void 0 || document === null && !mayLackDocument) throw noDocument(message);
+  const { key, id } = identityOf(message, body, document);
+  if (isDelete) return newChange(message, content, { operation, action: "delete", key, id });
+  if (document === null) return newChange(message, content, { operation, action: "none", key, id });
+  return newChange(message, content, { operation, action: "upsert", key, id, document });
+}
+var isUnreadable = (error) => error instanceof DamagedPayloadError || error instanceof NoDocumentError;
+function toUnreadable(message, payload, error) {
+  const content = contentOf(message, payload);
+  const { body } = content;
+  const operation = operationOf(message, body);
+  let identity = {};
+  try {
+    if (DOCUMENT_OPERATIONS.has(operation)) identity = identityOf(message, body);
+  } catch (problem) {
+    if (!isUnreadable(problem)) throw problem;
+  }
+  return newChange(message, content, { operation, action: "unreadable", error, ...identity });
+}
+function asOutboxMessage(change) {
+  const { message, operation, key, id, error } = change;
+  const content = contentOf(message, change.payload);
+  const isField = message.headers?.has("ce-type") && content.format !== "event";
+  if (!isField || !key || !(error instanceof NoDocumentError)) return change;
+  const meaning = content.body ? { action: "upsert", document: content.body } : { action: "none" };
+  return newChange(message, content, { operation, key, id, ...meaning });
+}
+function contentOf(message, payload) {
+  const body = parseObject(payload);
+  return { payload, body, format: formatOf(message, body) };
+}
+var opaque = (payload) => ({ payload, body: void 0, format: "other" });
+function operationOf({ headers }, body) {
+  const operation = headers?.get("ce-type").replace("mongodb.", "") || body?.operationType;
+  return typeof operation === "string" ? operation : "";
+}
+function formatOf({ headers }, body) {
+  if (!body) return "other";
+  if (!headers?.has("ce-type")) return "event";
+  if (!("_id" in body)) return "op" in body && "source" in body ? "envelope" : "other";
+  if (typeof body._id?._data !== "string") return "other";
+  return body._id._data.startsWith(headers.get("ce-id").replace(/G$/, "")) ? "event" : "other";
+}
+function identityOf(message, body, document) {
+  const { headers } = message;
+  const typedIds = { event: body?.documentKey?._id, envelope: document?._id, other: void 0 };
+  const typedId = typedIds[formatOf(message, body)];
+  const idHeader = headers?.has("ce-subject") ? headers.get("ce-subject") : null;
+  const idText = idHeader === null ? void 0 : decodeURIComponent(idHeader);
+  const key = headers?.get("Mnc-Id") || keyOf(message, operationOf(message, body), typedId, idText);
+  const id = hasKnownId(key) ? toId(key) : [typedId, document?._id, idText].find(isDefined);
+  return { key, id };
+}
+function newChange(message, content, specific) {
+  const { body, format } = content;
+  const change = (
+    /** @type {any} */
+    Object.assign(new Change(content), specific)
+  );
+  change.sequence = message.seq ?? 0;
+  change.eventId = message.headers?.get("Nats-Msg-Id") ?? "";
+  change.attempt = message.info?.deliveryCount ?? 1;
+  change.message = message;
+  if (format === "other") {
+    const hadVersion = ["update", "replace", "delete"].includes(change.operation);
+    return hadVersion && !change.error ? Object.setPrototypeOf(change, UNDESCRIBED) : change;
+  }
+  const parsed = (value) => typeof value === "string" ? parseObject(Buffer.from(value)) : value;
+  const previous = format === "event" ? body.fullDocumentBeforeChange : body.before;
+  if (previous) change.previousDocument = parsed(previous);
+  if (body.updateDescription) {
+    change.updatedFields = parsed(body.updateDescription.updatedFields) ?? {};
+    change.removedFields = body.updateDescription.removedFields ?? [];
+  }
+  return change;
+}
+function keyOf(message, operation, typedId, idText) {
+  const tokens = message.subject.split(".");
+  const id = typedId === void 0 ? guessId(idText) : fromExtendedJson(typedId);
+  if (tokens.length === 4 && tokens[2] === operation) {
+    const token = keyToToken(tokens[3]);
+    const isCurrentVersion = message.headers?.has("Mnc-Previous");
+    if (isCurrentVersion || isTokenOf(token, idText ?? textOf(id))) return token;
+  }
+  const isInexact = typeof id === "number" && !Number.isSafeInteger(id);
+  if (!isInexact && textOf(id) !== void 0 && id !== null) return toToken(
+    /** @type {Id} */
+    id
+  );
+  throw new NoDocumentError(
+    `message ${message.seq} doesn't identify its document: upgrade mnc, or add {id} to NATS_SUBJECT`
+  );
+}
+function isTokenOf(token, idText) {
+  if (token === "k:null") return idText === "null";
+  if (!hasKnownId(token)) return true;
+  const isNumber = /^-?[0-9]+$/.test(token);
+  return isNumber ? Number(token) === Number(idText || NaN) : textOf(toId(token)) === idText;
+}
+function textOf(id) {
+  return id !== void 0 && (typeof id !== "object" || !id) ? String(id) : id?.$oid ?? id?.$uuid;
+}
+function fromExtendedJson(id) {
+  if (id?.$numberInt ?? id?.$numberLong) return BigInt(id.$numberInt ?? id.$numberLong);
+  if (id?.$numberDouble ?? id?.$numberDecimal) return Number(id.$numberDouble ?? id.$numberDecimal);
+  if ((id?.$binary?.subType ?? id?.$type) !== "04") return typeof id === "boolean" ? void 0 : id;
+  const hex = Buffer.from(id.$binary.base64 ?? id.$binary, "base64").toString("hex");
+  return { $uuid: hex.replace(/^(.{8})(.{4})(.{4})(.{4})/, "$1-$2-$3-$4-") };
+}
+function guessId(text) {
+  if (text === void 0) return void 0;
+  if (/^([0-9a-f]{24}|-?[0-9]+)$/.test(text)) return toId(text);
+  return UUID.test(text) ? { $uuid: text } : text;
+}
+var isDefined = (value) => value !== void 0;
+function noDocument(message) {
+  return new NoDocumentError(
+    `message ${message.seq} contains no document: set NATS_PAYLOAD to event, canonical, document or debezium, and MONGO_FULL_DOCUMENT to updateLookup or required; then run \`mnc snapshot\``
+  );
+}
+
+// src/position.mjs
+function startAt(seq, createdS, storedMs, floor) {
+  return { seq, createdS, storedMs, anchor: 0, anchorNs: 0n, floor };
+}
+function parsePosition(text) {
+  if (!/^\d+@\d+(@\d+((@\d+){4})?)?$/.test(text)) {
+    throw new TypeError(`${JSON.stringify(text)} is not a position that this client has returned`);
+  }
+  const [seq, created, stored = created, anchor, anchorNs = "0", floor = seq] = text.split("@");
+  return {
+    seq: Number(seq),
+    createdS: Number(created),
+    storedMs: Number(stored) * 1e3,
+    anchor: anchor === void 0 ? null : Number(anchor),
+    anchorNs: BigInt(anchorNs),
+    // The consumer that knew how many messages were left below the floor is gone.
+    floor: Number(anchor) > 0 && Number(seq) < Number(floor) ? 0 : Number(floor)
+  };
+}
+function formatPosition({ seq, createdS, storedMs, anchor, anchorNs, floor }) {
+  const storedS = Math.floor(storedMs / 1e3);
+  const rest = anchor === null ? [] : [anchor, anchorNs, floor, storedS];
+  return [seq, createdS, storedS, ...rest].join("@");
+}
+function advance(position, message) {
+  const { seq, timestampNanos } = message;
+  const anchor = isTransient(message) ? {} : { anchor: seq, anchorNs: timestampNanos };
+  return { ...position, seq, storedMs: toMs(timestampNanos), ...anchor };
+}
+function accountsFor({ seq, anchor, floor }, eventSeq) {
+  const isBeforeStart = (anchor ?? 0) <= eventSeq && eventSeq <= floor && (!anchor || floor <= seq);
+  return eventSeq === anchor || isBeforeStart;
+}
+
+// src/publication.mjs
+var Partitions = class {
+  /**
+   * @param {string} pattern The subject filter with `{partition}` in the partition's place.
+   * @param {number} count
+   */
+  constructor(pattern, count) {
+    this.pattern = pattern;
+    this.count = count;
+    this.drops = this.filter("k:null");
+  }
+  /** @param {number | string} token */
+  filter(token) {
+    return this.pattern.replace("{partition}", String(token));
+  }
+  /**
+   * Say whether an event was published with these partitions.
+   *
+   * @param {JsMsg} event
+   */
+  fit({ headers, subject }) {
+    if (this.count === 1 || headers?.has("Nats-Marker-Reason")) return true;
+    const number = crc32(headers?.get("Mnc-Id") ?? "") % this.count;
+    return covers(this.filter(number), subject) || covers(this.drops, subject);
+  }
+};
+function crc32(text) {
+  let crc = ~0;
+  for (const byte of Buffer.from(text)) {
+    crc ^= byte;
+    for (let bit = 0; bit < 8; bit++) crc = crc >>> 1 ^ (crc & 1 ? 3988292384 : 0);
+  }
+  return ~crc >>> 0;
+}
+function partitionsIn(events, setting) {
+  const tokens = events.split(".");
+  if (!setting || setting.token >= tokens.length) return void 0;
+  tokens[setting.token] = "{partition}";
+  return new Partitions(tokens.join(".").replace(/(\.\*)+$/, ".>"), setting.count);
+}
+function publicationIn(marker, stream) {
+  const name = marker.subject.slice(marker.subject.indexOf(".") + 1);
+  const fields = parseObject(marker.data) ?? {};
+  const { events = `${stream}.${name}.*.*`, previous, database = "", settings } = fields;
+  const names = [name, name.split("%2E").slice(1).join("%2E"), `${escape(database)}%2E${name}`];
+  const [, second] = events.split(".");
+  const subject = names.includes(second) ? `${stream}.${second}.>` : events;
+  const hasLink = typeof previous === "number";
+  return {
+    subject,
+    link: hasLink ? { events: subject, previous: resolveLink(previous, marker.seq) } : NO_LINK,
+    omitsDocuments: ["off", "whenAvailable"].includes(settings?.fullDocument) || String(settings?.payload).startsWith("field:"),
+    partitions: partitionsIn(events, settings?.partitions)
+  };
+}
+async function findPublication(api, name) {
+  const { stream } = api;
+  const LAST = { deliver_policy: "last" };
+  const readMarker = async (name2) => {
+    const subject = `${stream}_position.${name2}`;
+    const { hasSubject, leader } = await api.streamState(subject);
+    const marker2 = hasSubject ? await api.find(subject, leader, LAST) : null;
+    return marker2?.data.length ? marker2 : null;
+  };
+  const marker = await readMarker(name);
+  if (marker) return publicationIn(marker, stream);
+  const [database, shortName, ...rest] = name.split("%2E");
+  if (!shortName || rest.length) return null;
+  try {
+    const marker2 = await readMarker(shortName);
+    if (marker2) {
+      const isSame2 = escape(parseObject(marker2.data)?.database ?? "") === database;
+      return isSame2 ? publicationIn(marker2, stream) : null;
+    }
+    const subject = `${stream}.${shortName}.>`;
+    const event = await api.find(subject, (await api.streamState()).leader, LAST);
+    const isSame = event && escape(databaseOf(event)) === database;
+    return isSame ? { subject, link: NO_LINK, omitsDocuments: false } : null;
+  } catch (error) {
+    if (error instanceof PermissionDeniedError) return null;
+    throw error;
+  }
+}
+function databaseOf({ headers, data }) {
+  const source = headers?.get("ce-source");
+  return source ? decodeURIComponent(source.split("/")[1]) : parseObject(data)?.ns?.db ?? "";
+}
+function warnOfUnpublished(stream, collection) {
+  warn(
+    `the stream ${stream} has no collection ${collection}: check the name, and that MONGO_WATCH_COLLECTIONS has it; waiting for its first change`
+  );
+}
+
+// src/audit.mjs
+var RESTORED = "it has reused sequence numbers, as it does after a restore";
+var RECREATED = "it was deleted and created again";
+var SHORT = "messages were removed while they were waiting to be read";
+var COLLECTIONS_KEPT = 1e4;
+var Audit = class {
+  /** The subject of the anchor or its witness, if known. A round's state must ask about it. */
+  anchorSubject = "";
+  #hasAccepted = false;
+  #hasSuspicion = false;
+  /** @type {Map<string, number>} Each collection's last delivered event, by subject filter. */
+  #lastEvents = /* @__PURE__ */ new Map();
+  /** The lower bound for the values of `#lastEvents`, and the default for missing ones. */
+  #baseline;
+  /** How many messages of a new follower's backlog are due, and where that ends at most. */
+  #backlog = 0;
+  #backlogEnd = 0;
+  /** Whether only the count can show that the backlog was complete so far. */
+  #hasBacklogGap = false;
+  /** Up to where the marker was compared with the delivered events. */
+  #markedSeq = -1;
+  /** Whether the follower may still begin anywhere, so that nothing can be lost. */
+  #isNew;
+  // The rest belongs to one consumer.
+  #opened;
+  #hasReadAnchor = false;
+  /** Whether the consumer has passed a round. */
+  #isSettled = false;
+  #pending = 0;
+  /** @type {StreamState[]} The latest states since the last message, each before an empty pull. */
+  #quietStates = [];
+  /**
+   * @param {string} stream
+   * @param {string} subject
+   * @param {Position | null} position
+   * @param {boolean} complete
+   * @param {StreamState} state
+   */
+  constructor(stream, subject, position, complete, state) {
+    this.stream = stream;
+    this.subject = subject;
+    const { createdS } = state;
+    this.position = position ?? startAt(0, createdS, createdS * 1e3, 0);
+    this.state = this.#opened = state;
+    this.#isNew = !position && !complete;
+    this.#baseline = this.position.anchor ?? 0;
+  }
+  /**
+   * Begin with a new consumer on `state.leader`, and return its first sequence number.
+   *
+   * @param {StreamState} state
+   */
+  open(state) {
+    if (this.#isNew) this.position = startAt(0, state.createdS, state.nowMs, state.lastSeq);
+    this.state = this.#opened = state;
+    this.#hasReadAnchor = this.#isSettled = false;
+    this.#pending = 0;
+    this.#quietStates = [state];
+    const { seq, anchor } = this.position;
+    return anchor === null ? seq + 1 : Math.max(anchor, 1);
+  }
+  /**
+   * Return a round's verdict, or name a fact to add to the round before the next call.
+   *
+   * @param {Round} round
+   * @returns {Verdict}
+   */
+  judge(round) {
+    const { state } = round;
+    const messages = this.#skipDelivered(round.messages);
+    if (round.messages.length && !messages.length) return { kind: "wait" };
+    if (state) {
+      if (state.leader !== this.#opened.leader || state.createdS !== this.#opened.createdS) {
+        return { kind: "reopen", reason: "the stream has another leader" };
+      }
+      this.state = state;
+    } else if (this.#hasSuspicion || this.#isNew || !messages.length) return { kind: "state" };
+    if (!messages.length) return this.#judgeSilence(round);
+    if (messages[0].seq <= this.position.seq) return this.#rewind();
+    return this.#judgeMessages(round, messages);
+  }
+  /**
+   * Drop the anchor and the markers that a new consumer sends again.
+   *
+   * @param {JsMsg[]} messages
+   */
+  #skipDelivered(messages) {
+    const { seq, anchor, anchorNs } = this.position;
+    for (const [index, message] of messages.entries()) {
+      if (message.seq === anchor && message.timestampNanos === anchorNs) {
+        this.#hasReadAnchor = true;
+        this.anchorSubject = message.subject;
+      } else if (message.seq > seq || message.seq >= (anchor ?? 0) && !isTransient(message)) {
+        return messages.slice(index);
+      }
+    }
+    return [];
+  }
+  /**
+   * @param {Round} round
+   * @param {JsMsg[]} messages
+   * @returns {Verdict}
+   */
+  #judgeMessages(round, messages) {
+    const [first] = messages;
+    const event = messages.find(({ headers }) => !headers?.has("Nats-Marker-Reason"));
+    let link = event ? linkOf(event, this.stream) : NO_LINK;
+    if (!event && this.#overtaken()) {
+      if (!round.marker) return { kind: "marker" };
+      if (this.#isAnchor(round.marker)) link = round.marker;
+    }
+    if (this.#isNew) this.#begin(first, link);
+    if (this.#isBroken(link, this.position.anchor ?? 0) && !this.#isSuperseded(first)) {
+      return this.#suspect(`message ${link.previous} was removed before it was read`);
+    }
+    const isEmpty = first.seq === this.position.seq + 1 || this.#bridges(link);
+    if (this.#isShort(first, isEmpty)) return this.#suspect(SHORT);
+    if (!isEmpty && this.#hasShrunk(first)) {
+      return { kind: "reopen", reason: "pending messages were removed" };
+    }
+    const objection = isEmpty && this.#isSettled ? null : this.#examine(round, link, isEmpty);
+    if (objection) return objection;
+    this.#settle(round);
+    const deliveries = this.#trace(messages, isEmpty);
+    this.#quietStates = [this.state];
+    if (deliveries.length === messages.length) return { kind: "accept", deliveries };
+    return { kind: "reopen", reason: "a gap needs a closer look", deliveries };
+  }
+  /**
+   * @param {Round} round
+   * @returns {Verdict}
+   */
+  #judgeSilence(round) {
+    const states = [...this.#quietStates.slice(-2), this.state];
+    const isProven = states.length === 3;
+    if (isProven && this.state.lastSeq < this.position.seq) return this.#rewind();
+    const canPass = isProven && states[0].lastSeq >= this.position.seq;
+    const verdict = canPass ? this.#passSilence(round, states[0]) : { kind: "wait" };
+    if (verdict.kind === "wait" || verdict.kind === "accept") this.#quietStates = states;
+    return verdict;
+  }
+  /**
+   * Advance the position to the end of the `earlier` stream, which has no message for it.
+   *
+   * @param {Round} round
+   * @param {StreamState} earlier
+   * @returns {Verdict}
+   */
+  #passSilence(round, earlier) {
+    const end = earlier.lastSeq;
+    if (this.#isNew) this.position = { ...this.position, seq: end, floor: end };
+    const isEmpty = end === this.position.seq;
+    const isShort = this.#backlog > 0 && end >= this.#backlogEnd;
+    const hasDoubt = isShort || this.#isOtherStream() || this.#lacksAnchor() || !isEmpty && this.#overtaken();
+    const isCheckDue = this.#markedSeq < 0 || round.isDue && this.#markedSeq !== end;
+    if (!round.marker && (hasDoubt || isCheckDue)) return { kind: "marker" };
+    const link = round.marker ?? NO_LINK;
+    if (link.previous > end && covers(this.subject, link.events)) {
+      if (hasDoubt) return { kind: "wait" };
+    } else if (this.#isBroken(link, this.position.anchor ?? 0)) {
+      return this.#suspect(`message ${link.previous} was removed before it was read`);
+    } else if (isShort && (this.#hasBacklogGap || !this.#isAnchor(link))) {
+      return this.#suspect(SHORT);
+    } else {
+      const objection = this.#examine(round, link, isEmpty || this.#bridges(link));
+      if (objection) return objection;
+    }
+    this.#settle(round);
+    if (round.marker) this.#markedSeq = end;
+    if (isShort) this.#backlog = 0;
+    this.#pending = 0;
+    const storedMs = Math.max(this.position.storedMs, earlier.nowMs);
+    this.position = { ...this.position, seq: end, storedMs };
+    return { kind: "accept", deliveries: [] };
+  }
+  /**
+   * Start a new follower at its first message, whatever was removed before that.
+   *
+   * @param {JsMsg} first
+   * @param {Link} link
+   */
+  #begin(first, link) {
+    const { state } = this;
+    const [seq, storedMs] = [first.seq - 1, toMs(first.timestampNanos)];
+    this.position = startAt(seq, state.createdS, storedMs, Math.max(this.position.floor, seq));
+    const isExact = !state.isExpired(storedMs - 1e3) && state.firstSeq === this.#opened.firstSeq;
+    const isCountable = this.subject.startsWith(`${this.stream}.`) && (isExact || link.events === this.subject);
+    if (isCountable && !state.removesSingleMessages) {
+      this.#backlog = first.info.pending + 1;
+      this.#backlogEnd = Math.max(state.lastSeq, first.seq);
+    }
+  }
+  /**
+   * Check the gap after the position, which `link` spans. Returns null if all is well.
+   *
+   * @param {Round} round
+   * @param {Link} link
+   * @param {boolean} isEmpty
+   * @returns {Verdict | null}
+   */
+  #examine({ state, search }, link, isEmpty) {
+    if (this.#isAnchor(link)) return null;
+    if (this.#isOtherStream()) return this.#suspect(RECREATED);
+    const isOwnLink = link.events === this.subject;
+    if (isOwnLink && accountsFor(this.position, link.previous)) return null;
+    if (!state) return { kind: "state" };
+    if (!isEmpty && this.#overtaken()) return this.#suspect(this.#overtaken());
+    if (!this.#lacksAnchor()) return null;
+    if (!search) return { kind: "search" };
+    const anchor = this.position.anchor ?? 0;
+    if (search.newerSeq && search.newerSeq < anchor || isOwnLink && link.previous < anchor) {
+      return this.#suspect(RESTORED);
+    }
+    if (isEmpty || search.oldestSeq && search.oldestSeq <= this.position.seq) return null;
+    return this.#suspect("all messages that were read are gone, as they are after a purge");
+  }
+  /**
+   * Follow a round whose first gap has passed, and advance over the messages that are safe.
+   *
+   * @param {JsMsg[]} messages
+   * @param {boolean} isFirstGapEmpty
+   */
+  #trace(messages, isFirstGapEmpty) {
+    if (this.#lastEvents.size > COLLECTIONS_KEPT) {
+      this.#lastEvents.clear();
+      this.#baseline = this.position.anchor ?? 0;
+    }
+    const deliveries = [];
+    for (const [index, message] of messages.entries()) {
+      const [link, anchor] = [linkOf(message, this.stream), this.position.anchor ?? 0];
+      const isEmpty = (index ? message.seq === this.position.seq + 1 : isFirstGapEmpty) || link.events === this.subject && link.previous === anchor;
+      if (index && this.#isBroken(link, anchor) && !this.#isSuperseded(message)) break;
+      if (index && !isEmpty && this.#hasShrunk(message) || this.#isShort(message, isEmpty)) break;
+      if (this.#backlog) {
+        this.#hasBacklogGap ||= !isEmpty;
+        this.#backlog = message.seq > this.#backlogEnd ? 0 : this.#backlog - 1;
+      }
+      if (!isTransient(message)) {
+        this.#hasReadAnchor = true;
+        this.anchorSubject = message.subject;
+        if (message.subject.startsWith(`${this.stream}.`)) {
+          if (link.events) this.#lastEvents.set(link.events, message.seq);
+          else this.#baseline = message.seq;
+        }
+      }
+      this.#pending = message.info.pending;
+      this.position = advance(this.position, message);
+      deliveries.push({ message, position: this.position });
+    }
+    return deliveries;
+  }
+  /**
+   * Record that the gap after the position has passed, and what became of the anchor.
+   *
+   * @param {Round} round
+   */
+  #settle({ state, search }) {
+    this.position = { ...this.position, createdS: this.state.createdS };
+    if (search?.oldestSeq && search.oldestSeq <= this.position.seq) {
+      this.anchorSubject = search.oldestSubject;
+    } else if (state && this.#isAnchorGone()) {
+      this.position.anchorNs = 0n;
+      this.anchorSubject = "";
+    }
+    this.#isSettled = this.#hasAccepted = true;
+    this.#isNew = this.#hasSuspicion = false;
+  }
+  /**
+   * Report a loss only if a second consumer comes to that conclusion as well.
+   *
+   * @param {string} reason
+   * @returns {Verdict}
+   */
+  #suspect(reason) {
+    const kind = this.#hasSuspicion ? "lost" : "reopen";
+    this.#hasSuspicion = true;
+    return { kind, reason };
+  }
+  /**
+   * Handle a stream that has changed before the position. After the anchor, that is safe.
+   *
+   * @returns {Verdict}
+   */
+  #rewind() {
+    const { anchor, anchorNs, storedMs } = this.position;
+    if (this.#isOtherStream()) return this.#suspect(RECREATED);
+    if (anchor === null || anchor && !this.#hasReadAnchor) return this.#suspect(RESTORED);
+    this.position = { ...this.position, seq: anchor, storedMs: toMs(anchorNs) || storedMs };
+    return { kind: "reopen", reason: "the stream has changed after the last delivered message" };
+  }
+  /** @param {Link} link */
+  #isAnchor({ events, previous }) {
+    return events === this.subject && previous > 0 && previous === this.position.anchor;
+  }
+  /**
+   * Say whether a link refers to an event that should have been delivered, and wasn't.
+   *
+   * @param {Link} link
+   * @param {number} anchor
+   */
+  #isBroken({ events, previous }, anchor) {
+    if (previous <= this.position.floor || !covers(this.subject, events)) return false;
+    if (events === this.subject) return previous > anchor;
+    const received = Math.max(this.#lastEvents.get(events) ?? 0, this.#baseline);
+    return previous > received && ![...this.#lastEvents.values()].includes(previous);
+  }
+  /**
+   * Say whether a link shows that the gap after the position has no matching event.
+   *
+   * @param {Link} link
+   */
+  #bridges({ events, previous }) {
+    if (events === this.subject) return accountsFor(this.position, previous);
+    return covers(events, this.subject) && previous <= this.position.seq;
+  }
+  /**
+   * Say whether the stream drops a document's older events when a new one arrives.
+   *
+   * @param {JsMsg} message
+   */
+  #isSuperseded({ headers, subject }) {
+    const key = headers?.get("Mnc-Id");
+    return this.state.isCompacted && (!key || subject.split(".").map(keyToToken).includes(key));
+  }
+  /** @param {JsMsg} message */
+  #hasShrunk({ info }) {
+    return info.pending + 1 < this.#pending && !this.state.removesSingleMessages;
+  }
+  /**
+   * Say whether a new follower's backlog has lost messages before this one.
+   *
+   * @param {JsMsg} message
+   * @param {boolean} isEmpty
+   */
+  #isShort({ seq, info }, isEmpty) {
+    if (!this.#backlog || isEmpty && !this.#hasBacklogGap) return false;
+    return seq > this.#backlogEnd || info.pending + 1 < this.#backlog;
+  }
+  /** Say whether the creation time has changed, and nothing shows that to be spurious. */
+  #isOtherStream() {
+    const { position, state } = this;
+    if (state.createdS === position.createdS || this.#hasReadAnchor) return false;
+    const beganMs = Math.min((state.createdS + 1) * 1e3, state.firstMs);
+    const isOlder = beganMs <= Math.max(position.storedMs, toMs(position.anchorNs));
+    return !(isOlder && state.createdS > position.createdS);
+  }
+  #isAnchorGone() {
+    if (this.anchorSubject && !this.state.hasSubject) return true;
+    return !(this.#hasReadAnchor || this.#isSettled || this.state.isCompacted);
+  }
+  /** Say whether the anchor is gone although nothing routine has removed it. */
+  #lacksAnchor() {
+    const { position, state } = this;
+    const isEvicted = (position.anchor ?? 0) < state.firstSeq && !state.isCompacted;
+    const isDiscarded = this.subject.startsWith(`${this.stream}_deadletter.`);
+    const isExplained = isEvicted || isDiscarded || state.isExpired(toMs(position.anchorNs));
+    const isExpected = position.anchorNs > 0n && state.keepsReadMessages && !isExplained;
+    return isExpected && this.#isAnchorGone();
+  }
+  /** Return why a limit may have removed messages after the position, or an empty string. */
+  #overtaken() {
+    const { position, state } = this;
+    if (state.isExpired(position.storedMs)) {
+      return `the position is older than the maximum age of ${state.maxAgeMs / 1e3} s`;
+    }
+    const isRoutine = state.removesSingleMessages && !state.evicts && this.#hasAccepted;
+    const knownSeq = position.anchor ? position.seq : Math.max(position.seq, position.floor);
+    if (state.firstSeq <= knownSeq + 1 || isRoutine) return "";
+    return `a limit or a purge has removed the messages before ${state.firstSeq}`;
+  }
+};
+function linkOf(message, stream) {
+  const [first, second] = message.subject.split(".", 2);
+  if (message.headers?.has("Nats-Stream-Source")) return NO_LINK;
+  if (first === `${stream}_position`) return publicationIn(message, stream).link;
+  const [link, events] = message.headers?.get("Mnc-Previous").split(" ") ?? [""];
+  if (first !== stream || !/^-?\d+$/.test(link)) return NO_LINK;
+  return {
+    events: events ?? `${first}.${second}.>`,
+    previous: resolveLink(Number(link), message.seq)
+  };
+}
+
+// src/follower.mjs
+var QUIET_MS = 3e4;
+var UNPUBLISHED_MS = 3e3;
+var FOLLOW_MESSAGES = 100;
+async function* follow(connection, stream, options = {}) {
+  const api = new Api(connection, stream, options);
+  const reader = new Reader(api, options.subject || ">", options);
+  try {
+    for (; ; ) {
+      const { deliveries, position } = await reader.next();
+      if (!deliveries.length) yield { messages: [], position: formatPosition(position) };
+      for (let start = 0; start < deliveries.length; start += FOLLOW_MESSAGES) {
+        const slice = deliveries.slice(start, start + FOLLOW_MESSAGES);
+        const messages = slice.map(({ message }) => message);
+        yield { messages, position: formatPosition(slice[slice.length - 1].position) };
+      }
+    }
+  } finally {
+    api.releaseAll();
+  }
+}
+var Reader = class {
+  /** @type {Audit | null} */
+  #audit = null;
+  /** @type {Consumer | null} */
+  #consumer = null;
+  /** @type {Publication | null} */
+  #publication = null;
+  #describedAtMs = 0;
+  #hasWarned = false;
+  /** The second filter of a partition's follower, for drops and snapshot boundaries. */
+  #drops = "";
+  #yieldedAtMs = performance.now();
+  /**
+   * @param {Api} api
+   * @param {string | undefined} subject Undefined for the filter in the collection's marker.
+   * @param {StartOptions & PartitionOptions} options
+   * @param {string} [collection]
+   */
+  constructor(api, subject, options, collection) {
+    const { position, complete = false, fromNow = false, collectionEvents } = options;
+    const { stream } = api;
+    checkStreamName(stream);
+    if (complete && fromNow) throw new TypeError("`complete` and `fromNow` exclude each other");
+    if (/\s/.test(subject ?? "")) throw new TypeError(`"${subject}" is not a subject`);
+    const [first, second, third] = subject?.split(".") ?? [];
+    const named = first === stream && third && second !== "*" ? second : "";
+    this.api = api;
+    this.collection = collection;
+    this.name = collection ? toName(collection) : named;
+    this.followsMarker = !subject;
+    this.subject = subject || `${stream}.${this.name}.>`;
+    this.start = position ? parsePosition(position) : null;
+    this.needsHistory = complete && !position;
+    this.fromNow = fromNow;
+    this.wantsDrops = !!collectionEvents;
+    const hasNumber = /\.\d+(\.|$)/.test(subject ?? "");
+    this.mayLackDrops = !!collection && hasNumber && collectionEvents !== false;
+    this.owesEmptyRound = !!collection;
+    api.isStreamKnown = !!position;
+  }
+  /**
+   * Return the next messages, or none if only the position has advanced.
+   *
+   * @returns {Promise<{deliveries: Delivery[], position: Position}>}
+   */
+  async next() {
+    this.#yieldedAtMs = performance.now();
+    for (; ; ) {
+      const result = await this.api.retry(() => this.#round());
+      if (result) return result;
+    }
+  }
+  /** Pull once and check the result. Return null if there is nothing to yield. */
+  async #round() {
+    if (!this.#consumer || !this.api.has(this.#consumer)) this.#consumer = await this.#open();
+    const audit = (
+      /** @type {Audit} */
+      this.#audit
+    );
+    const messages = await this.#consumer.pull(Math.min(PULL_WAIT_MS, audit.state.maxAgeMs / 10));
+    if (messages.length && this.mayLackDrops) {
+      await this.#describe();
+      this.#checkFilter(audit);
+      const isCustom = messages[0].headers?.has("Mnc-Id");
+      if (this.mayLackDrops && isCustom) {
+        this.#warnOfDrops("no position marker that this client can read lists the partitions");
+      }
+      this.mayLackDrops = false;
+    }
+    const atMostMs = this.#isUnpublished(audit) ? UNPUBLISHED_MS : QUIET_MS;
+    const quietMs = Math.min(atMostMs, audit.state.maxAgeMs / 5);
+    const isDue = this.owesEmptyRound || performance.now() - this.#yieldedAtMs >= quietMs;
+    const { kind, reason, deliveries } = await this.#judge(audit, { messages, isDue });
+    if (kind === "reopen" && !deliveries) throw new UnavailableError(reason);
+    if (kind === "reopen") this.api.releaseAll();
+    if (!deliveries) return null;
+    this.api.outage.end();
+    this.needsHistory = false;
+    if (!deliveries.length) {
+      if (!isDue) return null;
+      this.owesEmptyRound = false;
+      this.#warnIfUnpublished(audit);
+    }
+    return { deliveries, position: audit.position };
+  }
+  async #open() {
+    const { api } = this;
+    if (this.fromNow && !this.start) {
+      const { lastSeq, createdS, nowMs } = await api.streamState();
+      this.start = { ...startAt(lastSeq, createdS, nowMs, lastSeq), anchor: null };
+    }
+    if (!this.#audit && this.collection) {
+      await this.#describe();
+      if (this.followsMarker && this.#publication) this.subject = this.#publication.subject;
+      this.#addDrops();
+    }
+    const state = await api.streamState();
+    api.isStreamKnown = true;
+    this.#audit ??= new Audit(api.stream, this.subject, this.start, this.needsHistory, state);
+    const start = { deliver_policy: "by_start_sequence", opt_start_seq: this.#audit.open(state) };
+    return this.#withFilters(api.createConsumer, state.leader, start);
+  }
+  /**
+   * Add the second filter if a partition's follower wants it, and say whether it was added.
+   *
+   * It can't be the default: followers that share a table would erase each other's rows.
+   */
+  #addDrops() {
+    if (!this.mayLackDrops || !this.#publication?.partitions) return false;
+    this.mayLackDrops = false;
+    const { pattern, drops } = this.#publication.partitions;
+    const token = this.subject.split(".")[pattern.split(".").indexOf("{partition}")];
+    if (!/^\d+$/.test(token ?? "")) return false;
+    if (this.wantsDrops) {
+      this.#drops = drops;
+    } else {
+      warn(
+        `this client only reads the partition ${this.subject}, so it misses drops, renames and a snapshot's begin and end, which tell it to remove documents: set collectionEvents to true and apply those events only to this partition's documents, or set it to false to silence this warning; see docs/clients.md#follow-one-partition`
+      );
+    }
+    return !!this.#drops;
+  }
+  /** @param {string} reason */
+  #warnOfDrops(reason) {
+    [this.mayLackDrops, this.#drops] = [false, ""];
+    warn(
+      `if the filter ${this.subject} selects a partition, the follower misses drops and snapshot boundaries, so it may keep removed documents; it can't get those events because ${reason}`
+    );
+  }
+  /**
+   * Call a method of Api that creates a consumer. Two filters need a permission of their own.
+   *
+   * @template T
+   * @param {(subject: string, leader: string, start: object) => Promise<T>} create
+   * @param {string} leader
+   * @param {object} start
+   */
+  async #withFilters(create, leader, start) {
+    if (this.#drops) {
+      try {
+        const filter_subjects = [this.subject, this.#drops];
+        return await create.call(this.api, ">", leader, { ...start, filter_subjects });
+      } catch (error) {
+        if (!(error instanceof PermissionDeniedError)) throw error;
+        this.#warnOfDrops(error.message);
+      }
+    }
+    return create.call(this.api, this.subject, leader, start);
+  }
+  /**
+   * Return the audit's verdict once it has all facts. Throws ChangesLostError.
+   *
+   * @param {Audit} audit
+   * @param {Round} round
+   */
+  async #judge(audit, round) {
+    for (; ; ) {
+      const verdict = audit.judge(round);
+      switch (verdict.kind) {
+        case "state":
+          round.state = await this.api.streamState(audit.anchorSubject);
+          break;
+        case "marker":
+          round.marker = (await this.#describe())?.link ?? NO_LINK;
+          this.#checkFilter(audit);
+          break;
+        case "search":
+          round.search = await this.#search(audit);
+          break;
+        case "lost":
+          throw this.#lost(audit, String(verdict.reason));
+        default:
+          return verdict;
+      }
+    }
+  }
+  /** @param {Audit} audit */
+  async #search({ state, position }) {
+    const find = (start) => this.#withFilters(this.api.find, state.leader, { ...start, headers_only: true });
+    const after2 = new Date(toMs(position.anchorNs) + 1);
+    const newer = await find({ deliver_policy: "by_start_time", opt_start_time: after2 });
+    let oldest = await find({ deliver_policy: "all" });
+    if (!oldest || oldest.seq > position.seq) {
+      oldest = await this.#findAnchorAmongDrops(state.leader, position) ?? oldest;
+    }
+    const { seq = 0, subject = "" } = oldest ?? {};
+    return { oldestSeq: seq, oldestSubject: subject, newerSeq: newer?.seq ?? 0 };
+  }
+  /**
+   * Look outside the filter, in case the position is from a run with the second filter.
+   *
+   * @param {string} leader
+   * @param {Position} position
+   */
+  async #findAnchorAmongDrops(leader, { anchor, anchorNs }) {
+    const drops = this.#publication?.partitions?.drops;
+    if (this.#drops || !drops) return null;
+    const start = { deliver_policy: "by_start_sequence", opt_start_seq: anchor };
+    try {
+      const found = await this.api.find(drops, leader, { ...start, headers_only: true });
+      return found?.seq === anchor && found.timestampNanos === anchorNs ? found : null;
+    } catch (error) {
+      if (error instanceof PermissionDeniedError) return null;
+      throw error;
+    }
+  }
+  /** Read the collection's marker, if there is one that the user may read. */
+  async #describe() {
+    if (!this.name) return null;
+    try {
+      const found = await findPublication(this.api, this.name);
+      this.#publication = found ?? this.#publication;
+      return found;
+    } catch (error) {
+      if (!(error instanceof PermissionDeniedError) || this.followsMarker) throw error;
+      this.name = "";
+      return null;
+    }
+  }
+  /**
+   * Start again if the marker names another filter. Throws ChangesLostError.
+   *
+   * @param {Audit} audit
+   */
+  #checkFilter(audit) {
+    if (this.#addDrops())
+      throw new UnavailableError(
+        "the collection turns out to be partitioned; resubscribing to include its drops"
+      );
+    const subject = this.#publication?.subject ?? this.subject;
+    if (!this.followsMarker || subject === this.subject) return;
+    if (this.#hasRead(audit)) throw this.#lost(audit, "NATS_SUBJECT has changed");
+    const { anchor, floor } = audit.position;
+    this.start = { ...audit.position, seq: anchor === null ? floor : 0 };
+    this.#audit = null;
+    throw new UnavailableError(
+      "mnc publishes the collection to other subjects than the follower reads; resubscribing"
+    );
+  }
+  /**
+   * Say whether an event may have been delivered. A start from now has no anchor.
+   *
+   * @param {Audit} audit
+   */
+  #hasRead({ position }) {
+    return position.anchor === null ? !this.fromNow : position.anchor > 0;
+  }
+  /** @param {Audit} audit */
+  #isUnpublished(audit) {
+    return !!(this.collection && this.name) && !this.#publication && !this.#hasRead(audit);
+  }
+  /** @param {Audit} audit */
+  #warnIfUnpublished(audit) {
+    if (!this.#isUnpublished(audit) || this.#hasWarned) return;
+    this.#hasWarned = true;
+    warnOfUnpublished(this.api.stream, String(this.collection));
+  }
+  /**
+   * Say whether mnc publishes updates without documents that exist.
+   *
+   * @param {JsMsg} message
+   */
+  async omitsDocuments(message) {
+    if (toMs(message.timestampNanos) > this.#describedAtMs + 1e3) {
+      await this.api.retry(async () => {
+        const { nowMs } = await this.api.streamState();
+        await this.#describe();
+        this.#describedAtMs = nowMs;
+      });
+    }
+    return !!this.#publication?.omitsDocuments;
+  }
+  /**
+   * @param {Audit} audit
+   * @param {string} reason
+   */
+  #lost({ stream, position }, reason) {
+    const obstacle = this.needsHistory ? "`complete`" : "a position";
+    const remedy = `start without ${obstacle}, and run \`mnc snapshot\` for the collection`;
+    if (this.needsHistory) {
+      return new HistoryIncompleteError(
+        `the stream ${stream} may lack the first events of ${this.subject}: ${reason}; ${remedy}`
+      );
+    }
+    return new ChangesLostError(
+      `the stream ${stream} may lack changes after message ${position.seq}: ${reason}; ${remedy}`
+    );
+  }
+};
+
+// src/changes.mjs
+var BATCH_PAYLOAD_BYTES = 16 * 2 ** 20;
+async function* followChanges(connection, stream, collection, options = {}) {
+  if (typeof collection !== "string" || !collection) throw new TypeError("name a collection");
+  const api = new Api(connection, stream, options);
+  const reader = new Reader(api, options.subject, options, collection);
+  try {
+    for (; ; ) yield* toBatches(await reader.next(), reader, options);
+  } finally {
+    api.releaseAll();
+  }
+}
+async function* toBatches({ deliveries, position }, reader, options) {
+  let batch = [];
+  let payloadBytes = 0;
+  const upTo = (position2) => ({
+    changes: withDeletions(batch),
+    position: formatPosition(position2)
+  });
+  for (const [index, { message, position: position2 }] of deliveries.entries()) {
+    if (message.headers?.has("Nats-Marker-Reason")) continue;
+    let payload = message.data;
+    try {
+      const isLarge = message.headers?.has("Mnc-Payload");
+      if (isLarge) payload = await read(reader.api.connection, payload, options);
+      payloadBytes += payload.length;
+      const change = toChange(message, payload);
+      const isBareUpdate = change.action === "none" && "key" in change;
+      if (isBareUpdate && await reader.omitsDocuments(message)) throw noDocument(message);
+      batch.push(change);
+    } catch (error) {
+      if (isUnreadable(error) && options.yieldUnreadable) {
+        batch.push(
+          newChange(message, contentOf(message, payload), {
+            operation: "",
+            action: "unreadable",
+            error
+          })
+        );
+        continue;
+      }
+      if (batch.length && !options.signal?.aborted) yield upTo(deliveries[index - 1].position);
+      throw error;
+    }
+    if (payloadBytes >= BATCH_PAYLOAD_BYTES && index < deliveries.length - 1) {
+      yield upTo(position2);
+      [batch, payloadBytes] = [[], 0];
+    }
+  }
+  yield upTo(position);
+}
+function withDeletions(batch) {
+  const deleted = /* @__PURE__ */ new Set();
+  let isCleared = false;
+  for (const change of batch.toReversed()) {
+    isCleared ||= change.action === "clear";
+    if (change.action === "delete") deleted.add(change.key);
+    else if (change.action === "none" && "key" in change && (isCleared || deleted.has(change.key))) {
+      Object.assign(change, { action: "delete" });
+    }
+  }
+  return batch;
+}
+
+// src/stored.mjs
+function restoreChange(json) {
+  const record = typeof json === "string" ? JSON.parse(json) : json;
+  const { subject, headers, payload, payloadBase64 } = record?.message ?? {};
+  if (!subject || !headers || typeof (payload ?? payloadBase64) !== "string") {
+    throw new TypeError("this is not a stored change: store the result of JSON.stringify(change)");
+  }
+  const data = Buffer.from(payload ?? payloadBase64, payload === void 0 ? "base64" : "utf8");
+  const message = detachedMessage({ ...record, subject, headers, data });
+  if (record.action === "unreadable") {
+    const error = new NoDocumentError("the change was unreadable when it was stored");
+    return toUnreadable(message, data, error);
+  }
+  const change = decodeEvent(message, data);
+  const readable = change.action === "unreadable" ? asOutboxMessage(change) : change;
+  return (
+    /** @type {any} */
+    Object.assign(readable, { action: record.action })
+  );
+}
+
+// src/testing.mjs
+var import_node_crypto3 = require("node:crypto");
+function makeChange(operation, document = null, options = {}) {
+  const { id = document?._id, collection = "test", updatedFields, removedFields } = options;
+  const operations = [...DOCUMENT_OPERATIONS, ...Object.keys(COLLECTION_ACTIONS)];
+  if (!operations.includes(operation)) {
+    throw new TypeError(`"${operation}" is not an operation: use one of ${operations.join(", ")}`);
+  }
+  const hasId = DOCUMENT_OPERATIONS.has(operation);
+  if (hasId && id === void 0) {
+    throw new TypeError(`the operation ${operation} needs \`id\`, or a document with an \`_id\``);
+  }
+  const [database, name] = splitName(collection);
+  const event = {
+    operationType: operation,
+    wallTime: /* @__PURE__ */ new Date(),
+    ns: { db: database || "test", coll: name },
+    documentKey: hasId ? { _id: id } : void 0,
+    fullDocument: document,
+    fullDocumentBeforeChange: options.previousDocument,
+    updateDescription: operation === "update" ? { updatedFields, removedFields } : void 0
+  };
+  const key = hasId ? keyOf2(toJson(id)) : "k:null";
+  const copied = Object.entries(options.headers ?? {}).map(([name2, it]) => [name2, encodeURI(it)]);
+  const message = detachedMessage({
+    subject: `cs.${toName(collection)}.${operation}.${key}`,
+    data: Buffer.from(toJson(event)),
+    headers: { ...Object.fromEntries(copied), "Nats-Msg-Id": (0, import_node_crypto3.randomUUID)(), "Mnc-Id": key }
+  });
+  return decodeEvent(message, message.data);
+}
+function keyOf2(idJson) {
+  try {
+    return toToken(fromExtendedJson(parseExactly(idJson)));
+  } catch {
+    return `h:${digest(idJson)}`;
+  }
+}
+function toJson(value) {
+  if (typeof value === "bigint" || value?._bsontype === "Long") return String(value);
+  if (typeof value === "number" && !Number.isFinite(value)) return `{"$numberDouble":"${value}"}`;
+  if (!value || typeof value !== "object") return JSON.stringify(value ?? null);
+  if (value instanceof Date) return JSON.stringify({ $date: value });
+  if (value instanceof Uint8Array) return toJson(new (bson()).Binary(value));
+  if (value._bsontype || value instanceof RegExp) return bson().EJSON.stringify(value);
+  if (Array.isArray(value)) return `[${value.map(toJson)}]`;
+  const fields = Object.entries(value).filter(([, it]) => it !== void 0);
+  return `{${fields.map(([name, it]) => `${JSON.stringify(name)}:${toJson(it)}`)}}`;
+}
+
+// src/worker/state.mjs
+var WorkerState = class {
+  /**
+   * A worker is `starting` until it has found the stream.
+   *
+   * @type {"starting" | "running" | "disconnected" | "stopped" | "failed"}
+   */
+  phase = "starting";
+  /** @type {unknown} Why the worker has `failed`. */
+  error;
+  /** How many attempts have failed on this replica since the last one succeeded. */
+  failures = 0;
+  /** How often this replica has noticed missed changes. */
+  losses = 0;
+  /** Whether this replica handles changes, or is prepared to. */
+  get isReady() {
+    return this.phase === "running";
+  }
+};
+
+// src/worker/work.mjs
+var import_promises9 = require("node:timers/promises");
+
+// src/worker/options.mjs
+var import_node_util3 = require("node:util");
+
+// src/worker/selection.mjs
+var import_node_querystring2 = require("node:querystring");
+var OPERATIONS = [
+  ...DOCUMENT_OPERATIONS,
+  ...Object.keys(COLLECTION_ACTIONS),
+  ...["create", "createIndexes", "dropIndexes", "modify", "invalidate"],
+  ...["shardCollection", "reshardCollection", "refineCollectionShardKey"]
+];
+var Selection = class {
+  #included;
+  #excluded;
+  #operations;
+  /**
+   * @param {string | readonly string[]} collection
+   * @param {readonly string[]} operations
+   */
+  constructor(collection, operations) {
+    const entries = [...new Set([collection].flat())];
+    entries.sort((a, b) => Buffer.compare(Buffer.from(a), Buffer.from(b)));
+    this.text = entries.join(",");
+    this.#included = entries.filter((it) => !it.startsWith("!")).map(compile);
+    this.#excluded = entries.filter((it) => it.startsWith("!")).map((it) => compile(it.slice(1)));
+    this.names = entries.filter((it) => !/^!|[*?]/.test(it));
+    this.hasGlobs = this.names.length < entries.length;
+    this.isSingle = entries.length === 1 && !this.hasGlobs;
+    if (this.#excluded.length && !this.#included.length) {
+      throw new TypeError(`${this.text} only excludes collections: add a glob, such as *`);
+    }
+    this.#operations = [operations].flat();
+    for (const operation of this.#operations) {
+      if (OPERATIONS.includes(operation)) continue;
+      throw new TypeError(`"${operation}" is not an operation: use ${OPERATIONS.join(", ")}`);
+    }
+  }
+  /**
+   * Return true also if the operation is unknown, so that nothing is skipped silently.
+   *
+   * @param {DeliveredChange} change
+   */
+  hasOperation({ operation }) {
+    return !this.#operations.length || !operation || this.#operations.includes(operation);
+  }
+  /**
+   * Return the name of a change's collection, or an empty string if it isn't selected.
+   *
+   * @param {DeliveredChange} change
+   */
+  collectionOf(change) {
+    if (this.isSingle) return this.text;
+    const tokens = change.message.subject.split(".");
+    const collection = change.collection || (0, import_node_querystring2.unescape)(tokens[1]);
+    const fullName = `${change.database}.${collection}`;
+    const isDefault = !tokens.includes(toName(fullName));
+    for (const assumed of [isDefault, isDefault || collection.includes(".")]) {
+      const matches = ({ database, name }) => name.test(collection) && (database?.test(change.database) ?? assumed);
+      if (this.#included.some(matches) && !this.#excluded.some(matches)) return fullName;
+    }
+    return "";
+  }
+};
+function compile(entry) {
+  const [database, name] = splitName(entry);
+  return { database: database ? toRegExp(database) : null, name: toRegExp(name) };
+}
+function toRegExp(glob) {
+  const escaped = glob.replace(/[\\^$.+()[\]{}|]/g, "\\$&");
+  return new RegExp(`^${escaped.replaceAll("*", ".*").replaceAll("?", ".")}$`, "su");
+}
+
+// src/worker/options.mjs
+var [MIN_WINDOW, MAX_WINDOW] = [1e3, 1e4];
+var NAMES = [
+  ...["signal", "state", "operations", "fromNow", "startSequence", "waitForStream"],
+  ...["concurrency", "batchSize", "batchWaitMs", "window", "timeoutMs", "retryDelayMs"],
+  ...["maxAttempts", "onGiveUp", "onLost", "acceptUnreadable", "ackWaitMs", "apiPrefix"]
+];
+var Options = class {
+  /**
+   * @param {string | readonly string[]} collection
+   * @param {string} name
+   * @param {(argument: any, signal?: AbortSignal) => unknown} handler
+   * @param {WorkOptions<any> & Partial<BatchOptions>} given
+   */
+  constructor(collection, name, handler, given) {
+    const unknown = Object.keys(given).find((option) => !NAMES.includes(option));
+    if (unknown) throw new TypeError(`"${unknown}" is not an option: use ${NAMES.join(", ")}`);
+    this.name = name;
+    this.handler = handler;
+    this.selection = new Selection(collection || [], given.operations ?? []);
+    this.fromNow = given.fromNow;
+    this.startSequence = given.startSequence ?? 0;
+    this.waitForStream = given.waitForStream;
+    this.concurrency = given.concurrency ?? 1;
+    this.batchSize = given.batchSize ?? 0;
+    this.batchWaitMs = Number(given.batchWaitMs ?? 100);
+    this.window = given.window ?? 0;
+    this.timeoutMs = Number(given.timeoutMs ?? 0);
+    this.passesSignal = given.timeoutMs !== void 0 || this.batchSize > 0;
+    this.retryDelayMs = given.retryDelayMs ?? 1e3;
+    this.maxAttempts = given.maxAttempts ?? 0;
+    this.onGiveUp = given.onGiveUp;
+    this.onLost = given.onLost;
+    this.acceptUnreadable = given.acceptUnreadable;
+    this.ackWaitMs = given.ackWaitMs ?? 3e4;
+    this.apiPrefix = given.apiPrefix;
+    this.changesAtOnce = this.concurrency * Math.max(this.batchSize, 1);
+    this.#check();
+  }
+  #check() {
+    if (!this.selection.text || typeof this.handler !== "function") {
+      throw new TypeError("a worker needs a collection and a handler");
+    }
+    if (import_node_util3.types.isGeneratorFunction(this.handler)) {
+      throw new TypeError("the handler is a generator, so it would never run: remove the `*`");
+    }
+    if (!/^[\w-]{1,200}$/.test(this.name ?? "")) {
+      throw new TypeError(`"${this.name}" is not a worker's name: use letters, digits, - and _`);
+    }
+    if (this.fromNow && this.startSequence) {
+      throw new TypeError("`fromNow` and `startSequence` exclude each other");
+    }
+    if (this.onGiveUp && !this.maxAttempts) throw new TypeError("`onGiveUp` needs `maxAttempts`");
+    for (
+      const name of
+      /** @type {const} */
+      ["concurrency", "batchSize", "window"]
+    ) {
+      const [value, least] = [this[name], name === "concurrency" ? 1 : 0];
+      if (Number.isInteger(value) && value >= least) continue;
+      throw new RangeError(
+        `\`${name}\` is ${(0, import_node_util3.inspect)(value)}: use a whole number of at least ${least}`
+      );
+    }
+    const lowest = Math.min(this.maxAttempts, this.startSequence, this.timeoutMs, this.batchWaitMs);
+    if (!(this.ackWaitMs >= 1e3 && this.retryDelayMs > 0 && lowest >= 0)) {
+      throw new RangeError(
+        "`ackWaitMs` must be at least 1000, `retryDelayMs` positive, and no number negative"
+      );
+    }
+    if (this.window && this.window < this.changesAtOnce) {
+      throw new RangeError(
+        `\`window\` is ${this.window}, but the handlers take ${this.changesAtOnce} changes at once: raise it, or lower \`concurrency\` or \`batchSize\``
+      );
+    }
+  }
+  /** The size of each partition's window. */
+  get maxAckPending() {
+    if (this.window || this.changesAtOnce === 1) return this.window || 1;
+    return Math.max(Math.min(4 * this.changesAtOnce, MAX_WINDOW), MIN_WINDOW, this.changesAtOnce);
+  }
+};
+
+// src/worker/replica.mjs
+var import_node_events = require("node:events");
+var import_promises8 = require("node:timers/promises");
+
+// src/worker/group.mjs
+var import_promises3 = require("node:timers/promises");
+var import_node_util5 = require("node:util");
+
+// src/worker/consumer.mjs
+var import_node_util4 = require("node:util");
+var WINDOW_TOO_LARGE = 10121;
+var CONSUMER_EXISTS = 10148;
+var NOTHING_TO_UPDATE = 10149;
+var PRIORITY_GROUP = "mnc";
+var PIN_MS = 3e3;
+var PINNING = {
+  priority_policy: "pinned_client",
+  priority_groups: [PRIORITY_GROUP],
+  priority_timeout: PIN_MS * NS_PER_MS
+};
+var ConsumerState = class {
+  /** @param {ConsumerInfo & {priority_groups?: {pinned_client_id?: string}[]}} info */
+  constructor(info) {
+    this.config = info.config;
+    this.metadata = info.config.metadata ?? {};
+    this.isPinned = (0, import_node_util4.isDeepStrictEqual)(this.config.priority_groups, [PRIORITY_GROUP]);
+    this.consumerSeq = info.delivered.consumer_seq;
+    this.deliveredSeq = info.delivered.stream_seq;
+    this.acknowledgedSeq = (info.num_ack_pending ? info.ack_floor : info.delivered).stream_seq;
+    this.unacknowledged = info.num_ack_pending;
+    this.undelivered = info.num_pending;
+    this.waitingPulls = info.num_waiting;
+    this.pin = info.priority_groups?.[0]?.pinned_client_id ?? "";
+  }
+};
+var Consumer2 = class {
+  #lastUpdate = Promise.resolve();
+  #takesNotes = true;
+  /** @param {string} name */
+  constructor(name) {
+    this.name = name;
+  }
+  /** @param {Api} api */
+  async read(api) {
+    return new ConsumerState(await api.request(`CONSUMER.INFO.${api.stream}.${this.name}`));
+  }
+  /** @param {Api} api */
+  async find(api) {
+    try {
+      return await this.read(api);
+    } catch (error) {
+      if (hasCode(error, NO_CONSUMER)) return null;
+      throw error;
+    }
+  }
+  /**
+   * @param {Api} api
+   * @param {Config} config
+   */
+  create(api, config) {
+    return this.#write(api, { ...config, durable_name: this.name }, "create");
+  }
+  /**
+   * Store the configuration that `edit` returns, after this replica's earlier updates.
+   *
+   * @param {Api} api
+   * @param {(state: ConsumerState) => Config} edit
+   */
+  update(api, edit) {
+    const apply = async () => {
+      const state = await this.read(api);
+      const config = edit(state);
+      if (!(0, import_node_util4.isDeepStrictEqual)(config, state.config)) await this.#write(api, config, "update");
+    };
+    return this.#lastUpdate = this.#lastUpdate.then(apply, apply);
+  }
+  /**
+   * Leave a note for later replicas in the metadata. Returns false without the permission.
+   *
+   * @param {Api} api
+   * @param {string} name
+   * @param {(state: ConsumerState) => string} text
+   */
+  async note(api, name, text) {
+    if (!this.#takesNotes) return false;
+    try {
+      await this.update(api, (it) => ({
+        ...it.config,
+        metadata: { ...it.metadata, [name]: text(it) }
+      }));
+    } catch (error) {
+      if (!(error instanceof PermissionDeniedError)) throw error;
+      this.#takesNotes = false;
+    }
+    return this.#takesNotes;
+  }
+  /**
+   * @param {Api} api
+   * @param {Config} config
+   * @param {"create" | "update"} action
+   */
+  async #write(api, config, action) {
+    const filter = config.filter_subject ? `.${config.filter_subject}` : "";
+    const verb = `CONSUMER.CREATE.${api.stream}.${this.name}${filter}`;
+    try {
+      return new ConsumerState(
+        await api.request(verb, { stream_name: api.stream, config, action })
+      );
+    } catch (error) {
+      if (hasCode(error, CONSUMER_EXISTS) || hasCode(error, NOTHING_TO_UPDATE)) {
+        throw new UnavailableError("the consumer has just been created or deleted");
+      }
+      if (!hasCode(error, WINDOW_TOO_LARGE)) throw error;
+      throw new RangeError(`${error.message}: set \`window\` to that limit`);
+    }
+  }
+};
+function resized(window, { config, isPinned, unacknowledged }) {
+  const needsPin = Math.max(window, config.max_ack_pending, unacknowledged) > 1;
+  if (needsPin === isPinned) return { ...config, max_ack_pending: window };
+  if (needsPin) return { ...config, ...PINNING };
+  return Object.fromEntries(Object.entries(config).filter(([name]) => !(name in PINNING)));
+}
+
+// src/worker/group.mjs
+var RESIZE_STEP_MS = 2e3;
+var Group = class {
+  /** Known after `findStream`, and always read before `publications`. */
+  streamState = (
+    /** @type {StreamState} */
+    {}
+  );
+  /** An unpartitioned worker has one partition, whose pattern lists its filters with spaces. */
+  partitions = new Partitions("", 1);
+  /** The stream's end when the worker was created. What was removed before is not a loss. */
+  floorSeq = 0;
+  /** @type {Map<string, Publication>} Of the named collections, as far as they have markers. */
+  publications = /* @__PURE__ */ new Map();
+  /** @type {Map<string, Promise<Publication | null>>} */
+  #lookedUp = /* @__PURE__ */ new Map();
+  #hasWarnedOfPartitions = false;
+  /** 0 for a start from now, until the stream has answered. */
+  #startSeq;
+  #options;
+  #stopping;
+  /**
+   * @param {NatsConnection} connection
+   * @param {string} stream
+   * @param {Options} options
+   * @param {AbortSignal} stopping Ends the group's requests and pauses.
+   */
+  constructor(connection, stream, options, stopping) {
+    this.connection = connection;
+    this.stream = stream;
+    this.name = options.name;
+    this.ackWaitMs = options.ackWaitMs;
+    this.consumers = [new Consumer2(this.name)];
+    this.#startSeq = options.fromNow ? 0 : options.startSequence || 1;
+    this.#options = options;
+    this.#stopping = stopping;
+  }
+  /**
+   * Each task needs an Api of its own, because a failure releases all of an Api's consumers.
+   *
+   * @param {AbortSignal} [signal]
+   */
+  newApi(signal, { isStreamKnown = true } = {}) {
+    const api = new Api(this.connection, this.stream, {
+      signal,
+      apiPrefix: this.#options.apiPrefix
+    });
+    api.isStreamKnown = isStreamKnown;
+    return api;
+  }
+  /**
+   * Run an action, and repeat it for as long as NATS is unavailable.
+   *
+   * @template T
+   * @param {(api: Api) => Promise<T>} action
+   */
+  retry(action, signal = this.#stopping) {
+    const api = this.newApi(signal);
+    return api.retry(() => action(api));
+  }
+  /** How often to look at the stream and the consumers while nothing happens. */
+  get intervalMs() {
+    return Math.min(QUIET_MS, this.streamState.maxAgeMs / 5);
+  }
+  /**
+   * Return the filters for reading events, spelled as the user's permissions have them.
+   *
+   * @param {number | string} partition
+   */
+  filters(partition = "*") {
+    const pattern = this.partitions.filter(partition);
+    const subject = this.publications.get(this.#options.selection.text)?.subject;
+    if (!subject || subject.endsWith(">") || !pattern.endsWith(">")) return pattern.split(" ");
+    const tokens = pattern.split(".").slice(0, -1);
+    return [
+      subject.split(".").map((_, index) => tokens[index] ?? "*").join(".")
+    ];
+  }
+  /** @param {string} collection */
+  async publicationOf(collection) {
+    if (this.#options.selection.isSingle || !this.streamState.keepsReadMessages) {
+      return this.publications.get(collection);
+    }
+    if (!this.#lookedUp.has(collection)) {
+      const found = this.retry((api) => findPublication(api, toName(collection)));
+      this.#lookedUp.set(collection, found);
+    }
+    return this.#lookedUp.get(collection);
+  }
+  // --- joining -----------------------------------------------------------------------------------
+  /** Throw if the stream is missing, unless the worker is to wait for it. */
+  async findStream() {
+    const api = this.newApi(this.#stopping, { isStreamKnown: false });
+    try {
+      await api.retry(() => this.#describe(api));
+    } catch (error) {
+      if (!isNotFound(error)) throw error;
+      if (!this.#options.waitForStream) {
+        error.message += `: start mnc to create ${this.stream}, or set \`waitForStream\``;
+        Error.captureStackTrace(error);
+        throw error;
+      }
+      this.#startSeq ||= 1;
+      await this.retry((api2) => this.#describe(api2));
+    }
+  }
+  /** Wait for the collection, create the consumers that don't exist, and return them all. */
+  async join() {
+    const { selection } = this.#options;
+    let states = await this.retry((api) => this.#tryJoin(api));
+    if (!states) warnOfUnpublished(this.stream, selection.text);
+    while (!states) {
+      await (0, import_promises3.setTimeout)(1e3, null, { signal: this.#stopping });
+      await this.retry((api) => this.#describe(api));
+      states = await this.retry((api) => this.#tryJoin(api));
+    }
+    if (states[0].config.inactive_threshold) {
+      warn(
+        `NATS deletes the progress of the worker ${this.name} while no replica runs: remove inactive_threshold from its consumers and from the stream's consumer_limits`
+      );
+    }
+    if (!selection.isSingle && this.streamState.hasMarkers) {
+      for (const name of selection.names) {
+        if (!this.publications.has(name)) warnOfUnpublished(this.stream, name);
+      }
+    }
+    return states;
+  }
+  /** @param {Api} api */
+  async #describe(api) {
+    const state = await api.streamState();
+    api.isStreamKnown = true;
+    this.#startSeq ||= state.lastSeq + 1;
+    const publications = /* @__PURE__ */ new Map();
+    for (const name of state.keepsReadMessages ? this.#options.selection.names : []) {
+      const found = await findPublication(api, toName(name));
+      if (found) publications.set(name, found);
+    }
+    this.streamState = state;
+    this.publications = publications;
+    this.#lookedUp.clear();
+  }
+  /** @param {Api} api */
+  async #tryJoin(api) {
+    if (this.#options.maxAckPending > 1 && !this.streamState.hasPinning) {
+      throw new Error(
+        "`concurrency`, `batchSize` and `window` need nats-server 2.11 or newer: upgrade the server, or remove these options"
+      );
+    }
+    const first = await this.consumers[0].find(api) ?? await this.#createFirst(api);
+    if (!first) return null;
+    const {
+      "mnc.filter": pattern = "",
+      "mnc.count": count = 1,
+      "mnc.floor": floor
+    } = first.metadata;
+    this.partitions = new Partitions(pattern, Number(count));
+    this.floorSeq = Number(floor ?? (first.consumerSeq ? 0 : this.streamState.lastSeq));
+    this.#startSeq = first.config.opt_start_seq ?? 1;
+    this.ackWaitMs = (first.config.ack_wait ?? 0) / NS_PER_MS;
+    const states = [];
+    for (let number = 0; number < this.partitions.count; number++) {
+      states.push(await this.#joinPartition(api, number, first));
+    }
+    await this.#checkSubjects(api);
+    return states;
+  }
+  /**
+   * Return null if the collection's subjects are still unknown.
+   *
+   * @param {Api} api
+   */
+  async #createFirst(api) {
+    const second = await new Consumer2(`${this.name}-1`).find(api);
+    if (second?.metadata["mnc.worker"] === this.name) {
+      const first = await this.consumers[0].find(api);
+      if (first) return first;
+      throw new Error(
+        `the consumer ${this.name} was deleted, but not ${this.name}-1 and those of the other partitions, so only a part of the changes would be handled again: delete all of the worker's consumers`
+      );
+    }
+    this.floorSeq = this.streamState.lastSeq;
+    if (this.#startSeq > this.floorSeq + 1) {
+      throw new RangeError(`the start is beyond the stream's last sequence ${this.floorSeq}`);
+    }
+    const partitions = await this.#choosePartitions(api);
+    if (!partitions) return null;
+    this.partitions = partitions;
+    return this.consumers[0].create(api, this.#config(0));
+  }
+  /**
+   * @param {Api} api
+   * @param {number} number
+   * @param {ConsumerState} first
+   */
+  async #joinPartition(api, number, first) {
+    const consumer = this.consumers[number] ??= new Consumer2(`${this.name}-${number}`);
+    const found = await consumer.find(api);
+    const state = found ?? await consumer.create(api, this.#config(number));
+    if (!found && first.consumerSeq) {
+      warn(`the consumer ${consumer.name} was deleted: its partition starts over`);
+    }
+    const isOrdered = state.isPinned || state.config.max_ack_pending === 1;
+    const isOurs = Object.entries(this.#identity()).every(
+      ([key, it]) => state.metadata[key] === it
+    );
+    if (!isOurs || !isOrdered || state.config.max_deliver > 0) {
+      throw new Error(
+        `the consumer ${consumer.name} exists for another collection or with other settings: give the worker another name, or delete that consumer`
+      );
+    }
+    return state;
+  }
+  /** @param {Api} api */
+  async #choosePartitions(api) {
+    const { selection } = this.#options;
+    const defaults = selection.names.map((it) => `${this.stream}.${toName(it)}.>`);
+    if (!this.streamState.keepsReadMessages) {
+      if (!selection.hasGlobs) return new Partitions(defaults.join(" "), 1);
+      throw new Error("in a work queue, a glob would take others' changes: list the names");
+    }
+    if (!selection.isSingle) {
+      const isKnown = !selection.hasGlobs && this.publications.size === defaults.length;
+      const subjects = new Set(Array.from(this.publications.values(), (it) => it.subject));
+      return new Partitions(isKnown ? [...subjects].sort().join(" ") : `${this.stream}.>`, 1);
+    }
+    const known = this.publications.get(selection.text);
+    if (!known) {
+      return (await sample(api, defaults[0], 1)).length ? new Partitions(defaults[0], 1) : null;
+    }
+    const { subject, partitions } = known;
+    if (partitions) {
+      const events = await sample(api, subject, this.#startSeq);
+      if (events.every((event) => partitions.fit(event))) return partitions;
+    }
+    return new Partitions(subject, 1);
+  }
+  #identity() {
+    return {
+      "mnc.worker": this.name,
+      "mnc.collection": this.#options.selection.text,
+      "mnc.filter": this.partitions.pattern,
+      "mnc.count": String(this.partitions.count)
+    };
+  }
+  /** @param {number} number */
+  #config(number) {
+    const [own, window] = [this.partitions, this.#options.maxAckPending];
+    const filters = own.count > 1 ? [own.filter(number), own.drops] : own.pattern.split(" ");
+    return {
+      ack_policy: "explicit",
+      ack_wait: Math.round(this.ackWaitMs * NS_PER_MS),
+      max_ack_pending: window,
+      metadata: { ...this.#identity(), "mnc.floor": String(this.floorSeq) },
+      ...window > 1 ? PINNING : {},
+      ...this.#startSeq === 1 ? {} : startingAt(this.#startSeq),
+      ...filters.length > 1 ? { filter_subjects: filters } : { filter_subject: filters[0] }
+    };
+  }
+  // --- watching ----------------------------------------------------------------------------------
+  /** Apply this replica's window. Throws ChangesLostError once the subjects have changed. */
+  async watch() {
+    const resize = () => this.retry((api) => this.#resize(api));
+    for (; ; ) {
+      if (await resize()) await resize();
+      await (0, import_promises3.setTimeout)(this.intervalMs, null, { signal: this.#stopping });
+      await this.retry((api) => this.#describe(api));
+      await this.retry((api) => this.#checkSubjects(api));
+    }
+  }
+  /**
+   * Take one step towards the window. Returns false if there was none to take.
+   *
+   * @param {Api} api
+   */
+  async #resize(api) {
+    const step = (it) => resized(this.#options.maxAckPending, it);
+    const states = [];
+    for (const consumer of this.consumers) states.push(await consumer.read(api));
+    if (states.every((it) => (0, import_node_util5.isDeepStrictEqual)(step(it), it.config))) return false;
+    await (0, import_promises3.setTimeout)(RESIZE_STEP_MS, null, { signal: this.#stopping });
+    for (const [number, { isPinned }] of states.entries()) {
+      const consumer = this.consumers[number];
+      await consumer.update(api, (it) => it.isPinned === isPinned ? step(it) : it.config);
+    }
+    return true;
+  }
+  /** @param {Api} api */
+  async #checkSubjects(api) {
+    const own = this.partitions;
+    for (const { subject, partitions, link } of this.publications.values()) {
+      let isSame;
+      if (own.count === 1) {
+        isSame = own.pattern === `${this.stream}.>` || own.pattern.split(" ").includes(subject);
+        if (partitions && partitions.count > 1) this.#warnOfUnusedPartitions();
+      } else if (partitions) {
+        isSame = (0, import_node_util5.isDeepStrictEqual)(partitions, own);
+      } else {
+        const events = await sample(api, subject, Math.max(link.previous, this.#startSeq));
+        isSame = events.every((event) => own.fit(event));
+      }
+      if (!isSame) throw this.subjectsChanged();
+    }
+  }
+  #warnOfUnusedPartitions() {
+    if (this.#options.changesAtOnce > 1 || this.#hasWarnedOfPartitions) return;
+    this.#hasWarnedOfPartitions = true;
+    warn(
+      `the worker ${this.name} handles one change at a time, because it started before the present partitions or has several collections: set \`concurrency\``
+    );
+  }
+  subjectsChanged() {
+    const command = this.#options.selection.isSingle ? "repartition" : "remove";
+    return workLost(
+      `NATS_SUBJECT has changed, so the worker ${this.name} misses changes until you run \`mnc workers ${command}\` and start it again`
+    );
+  }
+};
+var startingAt = (seq) => ({ deliver_policy: "by_start_sequence", opt_start_seq: seq });
+async function sample(api, subject, seq) {
+  const start = { ...startingAt(seq), headers_only: true };
+  const consumer = await api.createConsumer(subject, (await api.streamState()).leader, start);
+  const events = consumer.pending ? await consumer.pull(PULL_WAIT_MS) : [];
+  api.release(consumer);
+  return events;
+}
+async function firstAfter(api, subject, seq) {
+  const { leader } = await api.streamState();
+  return api.find(subject, leader, { ...startingAt(seq + 1), headers_only: true });
+}
+
+// src/worker/losses.mjs
+var import_node_util6 = require("node:util");
+
+// src/worker/waiting.mjs
+var MAX_TIMER_MS = 2 ** 31 - 1;
+var now = () => performance.now();
+var after = (delayMs, action) => setTimeout(action, Math.min(delayMs + 2, MAX_TIMER_MS));
+async function unless(signal, action) {
+  try {
+    return await action;
+  } catch (error) {
+    if (signal.aborted && [error, error?.cause].includes(signal.reason)) return void 0;
+    throw error;
+  }
+}
+var Alarm = class {
+  #isSet = false;
+  /** @type {((value?: unknown) => void) | undefined} */
+  #wake;
+  set() {
+    this.#isSet = true;
+    this.#wake?.();
+    this.#wake = void 0;
+  }
+  /** Sleep until the alarm is set or the time is over, and then reset the alarm. */
+  async nap(atMostMs = Infinity) {
+    if (!this.#isSet) {
+      const timer = after(atMostMs, () => this.set());
+      await new Promise((wake) => this.#wake = wake);
+      clearTimeout(timer);
+    }
+    this.#isSet = false;
+  }
+};
+
+// src/worker/losses.mjs
+var CHECK_MS = 1e4;
+var LOG_EVERY_MS = 1e4;
+var LossWatch = class {
+  /** Set it when there is a new doubt, and at a shutdown. */
+  alarm = new Alarm();
+  /** @type {Map<string, number>} Each collection's last missed event: doubts can share a loss. */
+  #reported = /* @__PURE__ */ new Map();
+  #tailReportedAtMs = 0;
+  #loggedAtMs = -Infinity;
+  #replica;
+  /** @param {Replica} replica */
+  constructor(replica) {
+    this.#replica = replica;
+  }
+  /**
+   * Throws what `onLost` throws. The doubt then remains, for the next start.
+   *
+   * @param {Progress[]} partitions
+   */
+  async run(partitions) {
+    const { group, stopping } = this.#replica;
+    let lookedAtMs = now();
+    while (!stopping.aborted) {
+      const doubt = partitions.find((it) => it.doubts.length)?.doubts[0];
+      if (doubt) {
+        await this.#resolve(doubt);
+        for (const each of partitions) {
+          each.doubts = each.doubts.filter((it) => !(0, import_node_util6.isDeepStrictEqual)(it, doubt));
+        }
+        this.#replica.resume();
+      } else if (now() >= lookedAtMs + group.intervalMs) {
+        lookedAtMs = now();
+        await this.#checkSlowest(partitions);
+      } else {
+        await this.alarm.nap(group.intervalMs);
+      }
+    }
+  }
+  /**
+   * Look for a limit that removes events as fast as they arrive: no backlog shrinks then.
+   *
+   * @param {Progress[]} partitions
+   */
+  async #checkSlowest(partitions) {
+    const [slowest] = partitions.filter((it) => it.backlog).sort((a, b) => a.seq - b.seq);
+    if (!slowest) return;
+    const [{ group }, { seq }] = [this.#replica, slowest];
+    const consumer = group.consumers[partitions.indexOf(slowest)];
+    const { undelivered, deliveredSeq } = await group.retry((api) => consumer.read(api));
+    if (undelivered) await this.#resolve({ kind: "gap", seq: Math.max(seq, deliveredSeq) });
+  }
+  /** @param {Doubt} doubt */
+  async #resolve(doubt) {
+    const { group } = this.#replica;
+    if (group.streamState.removesSingleMessages) return;
+    const problem = await group.retry(async (api) => {
+      if (doubt.kind === "link") return this.#describeGap(doubt.link, doubt.seq);
+      return doubt.kind === "tail" ? this.#checkTail(api, doubt) : this.#checkGap(api, doubt);
+    });
+    if (problem) await this.#report(problem);
+  }
+  /**
+   * Report if a replica has given back messages that the stream has removed meanwhile.
+   *
+   * @param {Message} oldest
+   */
+  async checkReturned({ subject, seq }) {
+    const { group } = this.#replica;
+    if (group.streamState.removesSingleMessages) return;
+    const deadline = AbortSignal.timeout(CHECK_MS);
+    const finding = group.retry((api) => firstAfter(api, subject, seq - 1), deadline);
+    const found = await unless(deadline, finding);
+    if (found === void 0 || found?.seq === seq) return;
+    await this.#report(`events from sequence ${seq} on were removed unhandled`);
+  }
+  /** @param {string} problem */
+  async #report(problem) {
+    const { group, options, state } = this.#replica;
+    const loss = workLost(`the worker ${group.name} may have missed changes: ${problem}`);
+    state.losses++;
+    if (now() >= this.#loggedAtMs + LOG_EVERY_MS) {
+      this.#loggedAtMs = now();
+      warn(String(loss));
+    }
+    await options.onLost?.(loss);
+  }
+  /**
+   * @param {Link} link
+   * @param {number} seq
+   */
+  #describeGap({ events, previous }, seq) {
+    if (previous <= (this.#reported.get(events) ?? 0)) return "";
+    this.#reported.set(events, previous);
+    return `events on ${events} were removed between sequence ${seq + 1} and ${previous}`;
+  }
+  /**
+   * @param {Api} api
+   * @param {Doubt} doubt
+   */
+  async #checkGap(api, { kind, seq }) {
+    const { group, options } = this.#replica;
+    const excusedSeq = kind === "shrunk" ? seq : Math.max(seq, group.floorSeq);
+    const links = [];
+    for (const name of options.selection.names) links.push(await linkAfter(api, name, seq));
+    const state = await api.streamState();
+    const hasLinks = !options.selection.hasGlobs && links.every((it) => it.events);
+    if (!hasLinks && (kind === "shrunk" || !state.hasMarkers)) {
+      links.push({ events: `${group.stream}.>`, previous: state.firstSeq - 1 });
+    }
+    const gaps = links.filter((it) => it.previous > excusedSeq);
+    return gaps.map((it) => this.#describeGap(it, seq)).filter(Boolean).join("; ");
+  }
+  /**
+   * Look for newer messages under sequence numbers that the consumer has passed.
+   *
+   * @param {Api} api
+   * @param {{seq: number, storedNs: bigint}} doubt
+   */
+  async #checkTail(api, { seq, storedNs }) {
+    if (toMs(storedNs) < this.#tailReportedAtMs) return "";
+    const state = await api.streamState();
+    const start = { deliver_policy: "by_start_time", opt_start_time: new Date(toMs(storedNs) + 1) };
+    let isReused = state.lastSeq < seq;
+    for (const subject of this.#replica.group.filters()) {
+      const newer = await api.find(subject, state.leader, { ...start, headers_only: true });
+      isReused ||= !!newer && newer.seq <= seq && newer.timestampNanos > storedNs;
+    }
+    if (!isReused) return "";
+    this.#tailReportedAtMs = state.nowMs;
+    return `the stream lost acknowledged messages, and the consumer skips the new ones up to sequence ${seq}`;
+  }
+};
+async function linkAfter(api, collection, seq) {
+  const marker = (await findPublication(api, toName(collection)))?.link ?? NO_LINK;
+  const event = marker.previous > seq && await firstAfter(api, marker.events, seq);
+  return event ? linkOf(event, api.stream) : marker;
+}
+
+// src/worker/partition.mjs
+var import_promises7 = require("node:timers/promises");
+
+// src/worker/attempts.mjs
+var import_promises6 = require("node:timers/promises");
+
+// src/worker/barrier.mjs
+var import_promises4 = require("node:timers/promises");
+async function passBarrier(api, group, number, seq, isHeld) {
+  let pauseMs = 20;
+  for (const other of number ? [0] : [...group.consumers.keys()].slice(1)) {
+    let busyAtSeq = -1;
+    for (; ; ) {
+      const state = await group.consumers[other].read(api);
+      if (state.acknowledgedSeq >= seq || state.deliveredSeq > seq && !state.isPinned) break;
+      if (other && state.deliveredSeq >= seq) {
+        if (state.unacknowledged === 1) break;
+        if (state.acknowledgedSeq !== busyAtSeq) {
+          busyAtSeq = state.acknowledgedSeq;
+          const oldest = await firstAfter(api, group.filters(other)[0], busyAtSeq);
+          if (!oldest || oldest.seq > seq) break;
+        }
+      }
+      if (!isHeld()) return false;
+      pauseMs = Math.min(2 * pauseMs, 1e3);
+      await (0, import_promises4.setTimeout)(pauseMs, null, { signal: api.signal });
+    }
+  }
+  return isHeld();
+}
+
+// src/worker/calls.mjs
+async function thrownBy(action) {
+  try {
+    await action();
+    return null;
+  } catch (error) {
+    return { error };
+  }
+}
+function callHandler({ handler, passesSignal, timeoutMs }, argument) {
+  if (!passesSignal) return thrownBy(() => handler(argument));
+  const deadline = new AbortController();
+  return new Promise((finish) => {
+    const timer = after(timeoutMs || Infinity, () => {
+      const problem = `the handler has exceeded its timeout of ${timeoutMs / 1e3} s`;
+      deadline.abort(new DOMException(problem, "TimeoutError"));
+      finish({ error: deadline.signal.reason });
+    });
+    thrownBy(() => handler(argument, deadline.signal)).then((thrown) => {
+      clearTimeout(timer);
+      finish(thrown);
+    });
+  });
+}
+
+// src/worker/entry.mjs
+var Entry = class {
+  /** Whether every partition receives the message. */
+  isShared = false;
+  /**
+   * A change is `failed` until the replica has decided what follows.
+   *
+   * @type {"waiting" | "running" | "failed" | "done"}
+   */
+  state = "waiting";
+  /** Whether `change` was passed to the handler, which may have modified it. */
+  wasStarted = false;
+  retryAtMs = 0;
+  /** The size to which failures have cut the change's batch; 0 if they haven't. */
+  splitSize = 0;
+  /** How often the change's batch has failed without being split. */
+  batchRetries = 0;
+  /** How often the change has failed alone, on any replica. */
+  failures = 0;
+  /** How many replicas have received the change, and neither answered nor handed it over. */
+  crashes = 0;
+  /**
+   * Whether the change may have killed a replica, or has done so while it ran alone.
+   *
+   * @type {"" | "suspect" | "culprit"}
+   */
+  suspicion = "";
+  /**
+   * @param {Message} message
+   * @param {DeliveredChange} change
+   * @param {string} collection
+   * @param {number} receivedAtMs
+   * @param {number} maxBatch
+   */
+  constructor(message, change, collection, receivedAtMs, maxBatch) {
+    this.message = message;
+    this.seq = message.seq;
+    this.change = change;
+    this.collection = collection;
+    this.key = change.key ? `${collection} ${change.key}` : "";
+    this.receivedAtMs = receivedAtMs;
+    this.earlierDeliveries = message.info.deliveryCount - 1;
+    this.maxBatch = this.key ? maxBatch : 1;
+  }
+  /** How often the consumer has delivered the message, including the latest time. */
+  get deliveries() {
+    return this.message.info.deliveryCount;
+  }
+  /** How often the change may have been tried. A crash may have been another change's. */
+  get attempts() {
+    return this.failures + this.crashes;
+  }
+  /** Whether the change has failed, alone or in a batch that was split. */
+  get hasFailed() {
+    return this.failures > 0 || this.splitSize > 0;
+  }
+  /** The largest batch that may contain the change. */
+  get batchLimit() {
+    return this.suspicion ? 1 : this.splitSize || this.maxBatch;
+  }
+  describe() {
+    const document = this.change.key ? `, document ${this.change.key}` : "";
+    return `${this.change.operation || "change"} in ${this.collection}${document}`;
+  }
+};
+var inStreamOrder = (entries) => [...entries].sort((a, b) => a.seq - b.seq);
+
+// src/worker/progress.mjs
+var PROGRESS_NOTE = "mnc.progress";
+var COLLECTIONS_KEPT2 = 1e4;
+var NO_MESSAGE = { seq: 0, storedNs: 0n };
+function noteIn(state) {
+  const match = /^(\d+) (\d+) (\d+) (\d+) (\d+)$/.exec(state.metadata[PROGRESS_NOTE] ?? "");
+  if (!match) return null;
+  const [, consumerSeq, seq, backlog, lastSeq] = match.map(Number);
+  const last = { seq: lastSeq, storedNs: BigInt(match[5]) };
+  return consumerSeq === state.consumerSeq ? { seq, backlog, last } : null;
+}
+var Progress = class {
+  seq = 0;
+  /** @type {Doubt[]} */
+  doubts = [];
+  #consumerSeq = 0;
+  #unseenSeq = 0;
+  /** @type {Map<string, number>} Each collection's last event since #unseenSeq, by subject filter. */
+  #lastEvents = /* @__PURE__ */ new Map();
+  #isExact = true;
+  /** The latest message that was delivered here. */
+  #last;
+  #floorSeq;
+  /**
+   * @param {ConsumerState} state
+   * @param {ConsumerState[]} partitions
+   * @param {number} floorSeq
+   */
+  constructor(state, partitions, floorSeq) {
+    const note = noteIn(state);
+    this.#floorSeq = floorSeq;
+    this.#last = note?.last ?? NO_MESSAGE;
+    this.backlog = note?.backlog ?? state.undelivered;
+    this.#jump(state.consumerSeq, note ? Math.max(note.seq, note.last.seq) : state.deliveredSeq);
+    if (note && note.seq < note.last.seq) this.doubts.push({ kind: "shrunk", seq: note.seq });
+    const others = partitions.filter((it) => !noteIn(it)).map((it) => it.deliveredSeq);
+    this.doubts.push({ kind: "gap", seq: Math.max(this.seq, ...others) });
+  }
+  /**
+   * Return the note for the next replica, which finds unresolved doubts again.
+   *
+   * @param {number} unhandledSeq The oldest message that was delivered but not handled, or 0.
+   */
+  toNote(unhandledSeq) {
+    const doubted = this.doubts.filter((it) => it.kind !== "tail").map((it) => it.seq);
+    const seq = Math.min(unhandledSeq ? unhandledSeq - 1 : this.seq, ...doubted);
+    return [this.#consumerSeq, seq, this.backlog, this.#last.seq, this.#last.storedNs].join(" ");
+  }
+  /**
+   * Continue after deliveries that this replica hasn't seen.
+   *
+   * @param {number} consumerSeq
+   * @param {number} seq
+   */
+  #jump(consumerSeq, seq) {
+    this.#consumerSeq = consumerSeq;
+    this.seq = this.#unseenSeq = seq;
+    this.#lastEvents.clear();
+    this.#isExact = true;
+  }
+  /**
+   * @param {number} consumerSeq
+   * @param {number} backlog
+   */
+  #count(consumerSeq, backlog) {
+    const deliveries = consumerSeq - this.#consumerSeq;
+    const hasShrunk = backlog + deliveries < this.backlog;
+    if (deliveries < 0) {
+      this.#last = NO_MESSAGE;
+    } else if (hasShrunk && this.doubts.every((it) => it.kind !== "shrunk")) {
+      this.doubts.push({ kind: "shrunk", seq: this.seq });
+    }
+    this.backlog = backlog;
+  }
+  /**
+   * Note a delivery. Pass its link only if the consumer gets the whole collection.
+   *
+   * @param {Message} message
+   * @param {Link} link
+   */
+  deliver({ seq, info, redelivered, timestampNanos: storedNs }, link) {
+    const consumerSeq = info.deliverySequence;
+    this.#count(consumerSeq, info.pending);
+    if (consumerSeq !== this.#consumerSeq + 1) {
+      this.#jump(consumerSeq, seq);
+      this.#isExact = !redelivered;
+    } else if (this.#isExact) {
+      const received = Math.max(this.#lastEvents.get(link.events) ?? 0, this.#unseenSeq);
+      if (link.previous > Math.max(received, this.#floorSeq) && !redelivered) {
+        this.doubts.push({ kind: "link", seq: received, link });
+      }
+    } else if (!redelivered) {
+      this.#jump(consumerSeq, seq);
+    }
+    this.#consumerSeq = consumerSeq;
+    this.seq = Math.max(this.seq, seq);
+    if (!link.events || this.#lastEvents.size > COLLECTIONS_KEPT2) {
+      this.#unseenSeq = Math.max(this.#unseenSeq, seq);
+      this.#lastEvents.clear();
+    } else if (seq > (this.#lastEvents.get(link.events) ?? 0)) {
+      this.#lastEvents.set(link.events, seq);
+    }
+    if (storedNs >= this.#last.storedNs) this.#last = { seq, storedNs };
+  }
+  /**
+   * Note a delivery that is not an event of the worker's collections.
+   *
+   * @param {Message} message
+   */
+  skip(message) {
+    this.deliver(message, { events: "-", previous: 0 });
+  }
+  /**
+   * @param {ConsumerState} state
+   * @param {number} endSeq The stream's end before the state was read.
+   * @param {number} eventSeq An event for this consumer that the stream had then.
+   */
+  observe(state, endSeq, eventSeq = 0, wasInterrupted = false) {
+    this.#count(state.consumerSeq, state.undelivered);
+    if (wasInterrupted && state.deliveredSeq < this.#last.seq) {
+      this.#last = NO_MESSAGE;
+      this.#isExact = false;
+    } else if (wasInterrupted && this.#last.seq) {
+      this.doubts.push({ kind: "tail", ...this.#last });
+    }
+    if (state.consumerSeq !== this.#consumerSeq || !this.#isExact) {
+      this.#jump(state.consumerSeq, state.deliveredSeq);
+    }
+    if (!state.undelivered) {
+      if (eventSeq > this.seq) this.doubts.push({ kind: "gap", seq: this.seq });
+      this.seq = Math.max(this.seq, endSeq, eventSeq);
+    }
+  }
+};
+
+// src/worker/handover.mjs
+var HANDOVER_NOTE = "mnc.handover";
+var SUSPECT_NOTE = "mnc.suspect";
+var [MAX_RANGES, MAX_FAILURES] = [50, 1e3];
+function parse(metadata) {
+  const text = metadata[HANDOVER_NOTE] ?? "";
+  const find = (pattern) => Array.from(text.matchAll(pattern), (match) => match.slice(1).map(Number));
+  return {
+    ranges: find(/(\d+)-(\d+):(\d+)/g).map(([first, last, count]) => ({ first, last, count })),
+    failures: new Map(find(/(\d+)=(\d+)/g).map(([seq, count]) => [seq, count]))
+  };
+}
+function inherit(window, metadata) {
+  const { ranges, failures } = parse(metadata);
+  for (const [seq, entry] of window.entries) {
+    if (!entry.earlierDeliveries) continue;
+    const matching = ranges.filter((it) => it.first <= seq && seq <= it.last);
+    const handovers = Math.max(0, ...matching.map((it) => it.count));
+    const unexplained = Math.max(entry.earlierDeliveries - handovers, 0);
+    entry.crashes = window.isPinned ? unexplained : 0;
+    entry.failures = (failures.get(seq) ?? 0) + unexplained - entry.crashes;
+    entry.splitSize = entry.failures ? 1 : 0;
+  }
+}
+function toNote(entries, metadata, acknowledgedSeq) {
+  const { ranges: earlier, failures } = parse(metadata);
+  const ranges = [];
+  for (const entry of inStreamOrder(entries)) {
+    const { seq } = entry;
+    const count = Math.max(entry.deliveries - entry.crashes, 0);
+    const range = ranges.at(-1);
+    if (range?.count === count) range.last = seq;
+    else ranges.push({ first: seq, last: seq, count });
+    failures.set(seq, Math.max(entry.failures, failures.get(seq) ?? 0));
+  }
+  const spans = [...ranges, ...earlier].filter((it) => it.last > acknowledgedSeq).map(({ first, last, count }) => `${first}-${last}:${count}`);
+  const counts = [...failures].filter(([seq, count]) => count && seq > acknowledgedSeq).sort(([a], [b]) => a - b).map(([seq, count]) => `${seq}=${count}`);
+  return [...spans.slice(0, MAX_RANGES), ...counts.slice(0, MAX_FAILURES)].join(" ");
+}
+var toSuspectNote = ({ seq, message }) => `${seq} ${message.timestampNanos}`;
+function markSuspects(window, metadata, maxAttempts, changesAtOnce) {
+  if (!maxAttempts) return 0;
+  const waiting = window.list().filter((it) => it.state === "waiting");
+  const culprit = waiting.find((it) => toSuspectNote(it) === metadata[SUSPECT_NOTE]);
+  if (culprit) {
+    culprit.suspicion = "culprit";
+    return 0;
+  }
+  const stoppedAt = Number(metadata[PROGRESS_NOTE]?.match(/^\d+/)?.[0] ?? -Infinity);
+  if (waiting.some((it) => it.message.info.deliverySequence <= stoppedAt + 1)) return 0;
+  const suspects = waiting.filter((it) => window.isPinned ? it.crashes > 1 : it.failures).filter((it) => it.attempts + 1 >= maxAttempts).slice(0, changesAtOnce);
+  for (const entry of suspects) entry.suspicion = "suspect";
+  return suspects.length;
+}
+
+// src/worker/standbys.mjs
+var import_promises5 = require("node:timers/promises");
+
+// src/worker/policy.mjs
+var MIN_REST_MS = 4e3;
+var MAX_REST_MS = 64e3;
+var MAX_DOUBLINGS = 6;
+var FAILURES_TO_OPEN = 3;
+var MAX_BATCH_RETRIES = 7;
+var FAILURES_PER_TURN = 5;
+var Streak = class {
+  isOpen = false;
+  calls = 0;
+  attempts = 0;
+  allProbes = { failed: 0, nextAtMs: -Infinity };
+  /** These have their own backoff, so that known bad changes never delay a new one. */
+  untriedProbes = { failed: 0, nextAtMs: -Infinity };
+  /** @param {number} beganAtMs */
+  constructor(beganAtMs, oldestFailedAtMs = -Infinity) {
+    this.beganAtMs = beganAtMs;
+    this.oldestFailedAtMs = oldestFailedAtMs;
+  }
+};
+var Policy = class {
+  /** After an outage, each success allows one more concurrent call. */
+  maxCalls = Infinity;
+  /** @type {Streak | null} */
+  #streak = null;
+  #hasSucceeded = false;
+  #retriesBatches = false;
+  #retryDelayMs;
+  #maxAttempts;
+  /**
+   * @param {number} retryDelayMs
+   * @param {number} maxAttempts 0 is unlimited.
+   */
+  constructor(retryDelayMs, maxAttempts) {
+    this.#retryDelayMs = Number(retryDelayMs);
+    this.#maxAttempts = maxAttempts || Infinity;
+  }
+  /** @param {number} failures */
+  backoffMs(failures) {
+    return this.#retryDelayMs * 2 ** Math.min(Math.max(failures - 1, 0), MAX_DOUBLINGS);
+  }
+  /**
+   * Start lower and grow more slowly than the backoff, to find the end of a rate limit.
+   *
+   * @param {number} failures
+   */
+  #pauseMs(failures) {
+    return this.#retryDelayMs * Math.min(1.5 ** (failures - 1) / 8, 2 ** MAX_DOUBLINGS);
+  }
+  // --- results -----------------------------------------------------------------------------------
+  /**
+   * Close the breaker.
+   *
+   * @param {Call} call
+   * @param {Window[]} windows
+   * @param {number} running The number of the replica's calls, including this one.
+   */
+  succeed({ batch }, windows, running) {
+    const [streak, first] = [this.#streak, batch[0]];
+    this.maxCalls = (this.isOpen ? running : this.maxCalls) + 1;
+    this.#streak = null;
+    this.#hasSucceeded = true;
+    for (const entry of batch) entry.state = "done";
+    if (streak && streak.untriedProbes.failed > 1) {
+      this.#excuse(windows, Infinity);
+    } else if (first.failures && first.batchLimit < first.maxBatch) {
+      this.#excuse(windows, first.failures);
+    }
+  }
+  /**
+   * Blame the destination, except for changes that have failed more than `maxFailures` times.
+   *
+   * @param {Window[]} windows
+   * @param {number} maxFailures
+   */
+  #excuse(windows, maxFailures) {
+    this.#retriesBatches = true;
+    for (const entry of windows.flatMap((it) => it.list())) {
+      if (entry.failures <= maxFailures) entry.retryAtMs = entry.splitSize = entry.batchRetries = 0;
+    }
+  }
+  /**
+   * Count a failure. For a single change, ask `mayBeBroken` and `givesUp` next.
+   *
+   * @param {Call} call
+   * @param {number} nowMs
+   */
+  fail({ window, batch, beganAtMs, role }, nowMs) {
+    const streak = this.#streak ??= new Streak(beganAtMs, nowMs);
+    streak.calls++;
+    streak.isOpen ||= streak.calls >= FAILURES_TO_OPEN && window.isPinned;
+    if (batch.length > 1) return this.#failBatch(batch, nowMs);
+    const [entry] = batch;
+    if (role === "oldest") {
+      streak.oldestFailedAtMs = nowMs;
+    } else if (role === "probe") {
+      const untried = entry.hasFailed ? [] : [streak.untriedProbes];
+      for (const probes of [streak.allProbes, ...untried]) {
+        probes.failed++;
+        probes.nextAtMs = nowMs + this.#pauseMs(probes.failed);
+      }
+    }
+    streak.attempts++;
+    entry.failures++;
+    entry.state = "failed";
+    entry.splitSize = 1;
+    entry.retryAtMs = nowMs + this.backoffMs(entry.failures);
+  }
+  /**
+   * @param {Entry[]} batch
+   * @param {number} nowMs
+   */
+  #failBatch(batch, nowMs) {
+    const retries = batch.reduce((most, it) => Math.max(most, it.batchRetries), 0) + 1;
+    this.#retriesBatches &&= retries <= MAX_BATCH_RETRIES;
+    const retryAtMs = nowMs + this.#pauseMs(retries);
+    for (const entry of batch) {
+      if (this.#retriesBatches) {
+        entry.batchRetries = retries;
+        entry.retryAtMs = retryAtMs;
+      } else {
+        entry.splitSize = Math.ceil(batch.length / 2);
+      }
+    }
+  }
+  /**
+   * Say whether to leave the changes to a waiting replica, after `entry` has failed.
+   *
+   * @param {Entry} entry
+   * @param {number} nowMs
+   */
+  mayBeBroken(entry, nowMs) {
+    const streak = this.#streak;
+    if (!streak) return false;
+    const isLast = entry.failures >= this.#maxAttempts;
+    const isSerious = isLast || nowMs >= streak.beganAtMs + this.#retryDelayMs;
+    const isPersistent = streak.attempts > FAILURES_PER_TURN;
+    const endsTurn = isPersistent && entry.failures % FAILURES_PER_TURN === 1;
+    return !this.#hasSucceeded || isSerious && endsTurn;
+  }
+  /**
+   * Return how long to leave the changes to the others: as long as nothing has succeeded.
+   *
+   * @param {number} nowMs
+   */
+  restMs(nowMs) {
+    const failingMs = this.#streak ? nowMs - this.#streak.beganAtMs : 0;
+    return Math.min(Math.max(failingMs, MIN_REST_MS), MAX_REST_MS);
+  }
+  /**
+   * Say whether a change that has just failed has had its last attempt.
+   *
+   * @param {Entry} entry
+   * @param {{isLeaving: boolean}} replica
+   */
+  givesUp(entry, { isLeaving }) {
+    const isSpared = isLeaving && !this.#hasSucceeded && entry.attempts === 1;
+    return entry.failures >= this.#maxAttempts && !isSpared;
+  }
+  // --- the circuit breaker -----------------------------------------------------------------------
+  get isOpen() {
+    return this.#streak?.isOpen ?? false;
+  }
+  /**
+   * Stay cautious if another replica's changes have failed: its outage may continue.
+   *
+   * @param {Window} window
+   * @param {number} nowMs
+   */
+  takeOver(window, nowMs) {
+    if (window.isPinned && window.list().some((it) => it.failures)) {
+      this.#streak ??= new Streak(nowMs);
+      this.#streak.isOpen = true;
+    }
+  }
+  /**
+   * Return the change that an open breaker lets through next, and from when on. The time is
+   * infinite if a running call has to end first.
+   *
+   * @param {Entry[]} heads The changes that order allows, the oldest first.
+   * @param {Call[]} running
+   * @param {number} nowMs
+   * @returns {[entry: Entry, atMs: number]}
+   */
+  nextTrial([oldest, ...others], running, nowMs) {
+    const streak = this.#streak ?? new Streak(nowMs);
+    const trials = running.filter((it) => it.role !== "regular").map((it) => it.batch[0]);
+    let oldestAtMs = trials.length ? Infinity : oldest.retryAtMs;
+    if (!oldest.failures || oldest.batchLimit > 1) return [oldest, oldestAtMs];
+    oldestAtMs = Math.max(oldestAtMs, streak.oldestFailedAtMs + this.backoffMs(oldest.failures));
+    const candidates = others.filter((it) => it.failures + 1 < this.#maxAttempts);
+    if (!candidates.length || oldestAtMs <= nowMs) return [oldest, oldestAtMs];
+    const probe = candidates.reduce((best, it) => it.failures <= best.failures ? it : best);
+    const probes = probe.hasFailed ? streak.allProbes : streak.untriedProbes;
+    const isFirst = !probe.hasFailed && !probes.failed && trials.every((it) => it.hasFailed);
+    const mayRun = isFirst || !trials.length;
+    const probeAtMs = mayRun ? Math.max(probes.nextAtMs, probe.retryAtMs) : Infinity;
+    return probeAtMs < oldestAtMs ? [probe, probeAtMs] : [oldest, oldestAtMs];
+  }
+};
+
+// src/worker/standbys.mjs
+var SECOND_LOOK_MS = 100;
+var VALID_MS = 1e3;
+var Standbys = class {
+  ownPulls = 0;
+  #answer = Promise.resolve(false);
+  /** Infinite while the answer is pending, so that concurrent calls share it. */
+  #validUntilMs = -Infinity;
+  #activeAtMs = -Infinity;
+  #restsUntilMs = -Infinity;
+  #consumerSeq = 0;
+  #group;
+  #consumer;
+  /**
+   * @param {Group} group
+   * @param {Consumer} consumer
+   */
+  constructor(group, consumer) {
+    this.#group = group;
+    this.#consumer = consumer;
+  }
+  /** Ask the consumer, at most once a second. Waits while NATS is unavailable, until a shutdown. */
+  areWaiting() {
+    if (now() >= this.#validUntilMs) {
+      this.#validUntilMs = Infinity;
+      this.#answer = this.#lookTwice().finally(() => this.#validUntilMs = now() + VALID_MS);
+    }
+    return this.#answer;
+  }
+  async #lookTwice() {
+    if (await this.#look()) return true;
+    await (0, import_promises5.setTimeout)(SECOND_LOOK_MS);
+    return this.#look();
+  }
+  async #look() {
+    const { ownPulls } = this;
+    const state = await this.#group.retry((api) => this.#consumer.read(api));
+    return state.waitingPulls > Math.max(ownPulls, this.ownPulls);
+  }
+  /** Whether this replica *rests*: it doesn't pull, so that the others get the changes. */
+  get haveTurn() {
+    return now() < this.#restsUntilMs;
+  }
+  /** @param {number} restMs */
+  giveTurn(restMs) {
+    this.#activeAtMs = now();
+    this.#restsUntilMs = this.#activeAtMs + restMs;
+  }
+  /**
+   * End the rest if the others have gone.
+   *
+   * @param {ConsumerState} state
+   */
+  observe({ waitingPulls, consumerSeq }) {
+    if (waitingPulls || consumerSeq !== this.#consumerSeq) {
+      this.#activeAtMs = now();
+      this.#consumerSeq = consumerSeq;
+    } else if (now() >= this.#activeAtMs + MIN_REST_MS) {
+      this.#restsUntilMs = -Infinity;
+    }
+  }
+};
+
+// src/worker/attempts.mjs
+var SLOW_MS = 5e3;
+var POLL_MS = 20;
+var Attempts = class {
+  /** @type {Map<Call, string[]>} Each call, the oldest first, with the warnings logged about it. */
+  running = /* @__PURE__ */ new Map();
+  endedAtMs = 0;
+  /** The last change that has failed here, and therefore doesn't kill the process. */
+  #failedSeq = 0;
+  #replica;
+  #group;
+  #options;
+  #policy;
+  #number;
+  #window;
+  #wake;
+  /**
+   * @param {Replica} replica
+   * @param {number} number
+   * @param {Window} window
+   * @param {() => void} wake
+   */
+  constructor(replica, number, window, wake) {
+    this.#replica = replica;
+    this.#group = replica.group;
+    this.#options = replica.options;
+    this.#policy = replica.policy;
+    this.#number = number;
+    this.#window = window;
+    this.#wake = wake;
+    this.standbys = new Standbys(replica.group, replica.group.consumers[number]);
+  }
+  /** @param {Call} call */
+  start(call) {
+    this.running.set(call, []);
+    this.#replica.spawn(this.#run(call));
+  }
+  /** @param {Call} call */
+  async #run(call) {
+    const [entry] = call.batch;
+    try {
+      if (this.#window.isPinned && await this.#replica.needsBreak()) return;
+      if (call.isAtBarrier && !await this.#passBarrier(call)) return;
+      const changes = await this.#prepare(call.batch);
+      const attempt = entry.suspicion ? this.#trySuspect(call, changes) : this.#try(call, changes);
+      const thrown = await attempt;
+      if (thrown) await this.#settle(entry, thrown);
+    } catch (error) {
+      this.#window.mode = "draining";
+      throw error;
+    } finally {
+      this.running.delete(call);
+      this.#replica.scheduler.end(call);
+      this.endedAtMs = now();
+      this.#replica.scheduleSoon();
+      this.#wake();
+    }
+  }
+  /**
+   * Say whether this partition is to handle the event now.
+   *
+   * @param {Call} call
+   */
+  async #passBarrier(call) {
+    const [group, number, entry] = [this.#group, this.#number, call.batch[0]];
+    const isHeld = () => this.#window.holds(entry) && this.#window.mode === "complete";
+    const isDue = await group.retry((api) => passBarrier(api, group, number, entry.seq, isHeld));
+    if (!isDue) return false;
+    call.isAtBarrier = false;
+    call.beganAtMs = now();
+    if (number) entry.state = "done";
+    return !number;
+  }
+  /**
+   * Return the changes for the handler.
+   *
+   * @param {Entry[]} batch
+   */
+  async #prepare(batch) {
+    const { acceptUnreadable, apiPrefix } = this.#options;
+    const { group, stopping: signal } = this.#replica;
+    const changes = [];
+    for (const entry of batch) {
+      let { change, message } = entry;
+      if (entry.wasStarted || message.headers?.has("Mnc-Payload")) {
+        change = await decode(group.connection, message, { signal, apiPrefix });
+      }
+      entry.wasStarted = true;
+      const isBareUpdate = change.action === "none" && change.key;
+      if (change.action === "unreadable" && !acceptUnreadable) {
+        change = asOutboxMessage(change);
+      } else if (isBareUpdate && (await group.publicationOf(entry.collection))?.omitsDocuments) {
+        Object.assign(change, { action: "unreadable", error: noDocument(message) });
+      }
+      change.attempt = entry.attempts + 1;
+      changes.push(change);
+    }
+    return changes;
+  }
+  /**
+   * Call the handler, and return its error if that is down to a single change.
+   *
+   * @param {Call} call
+   * @param {DeliveredChange[]} changes
+   * @returns {Promise<Thrown | null>}
+   */
+  async #try(call, changes) {
+    const { name, acceptUnreadable, batchSize } = this.#options;
+    const [replica, { batch }] = [this.#replica, call];
+    const [first] = batch;
+    const unreadable = !acceptUnreadable && changes.find((it) => it.action === "unreadable");
+    const argument = batchSize ? changes : changes[0];
+    if (!this.#mayStart(first)) return null;
+    const thrown = unreadable || await callHandler(this.#options, argument);
+    if (!thrown) {
+      const windows = replica.partitions.map((it) => it.window);
+      this.#policy.succeed(call, windows, replica.scheduler.running.size);
+      replica.state.failures = 0;
+      return null;
+    }
+    const nowMs = now();
+    this.#policy.fail(call, nowMs);
+    const delayMs = first.retryAtMs - nowMs;
+    if (delayMs > 0) after(delayMs, () => replica.scheduleSoon()).unref();
+    const problem = describeError(thrown.error);
+    if (batch.length > 1) {
+      const [step, summary] = [delayMs > 0 ? "retries" : "splits", problem.split("\n")[0]];
+      warn(`the worker ${name} ${step} a failed batch of ${batch.length}: ${summary}`);
+      return null;
+    }
+    replica.state.failures++;
+    this.#failedSeq = first.seq;
+    const hint = unreadable ? "; `acceptUnreadable` would pass it to the handler" : "";
+    warn(
+      `attempt ${first.attempts} of the worker ${name} at message ${first.seq} failed${hint} (${first.describe()}): ${problem}`
+    );
+    return thrown;
+  }
+  /**
+   * Check again, because a barrier, a large payload, a note or another handler may have taken long.
+   *
+   * @param {Entry} entry
+   */
+  #mayStart(entry) {
+    const window = this.#window;
+    const isAllowed = window.isPinned ? window.mayStart(now()) : window.isLeased(now());
+    return isAllowed && window.holds(entry);
+  }
+  // --- failures ----------------------------------------------------------------------------------
+  /**
+   * Retry a change that has failed alone, here or on another replica, or give up on it.
+   *
+   * @param {Entry} entry
+   * @param {Thrown} thrown
+   */
+  async #settle(entry, thrown) {
+    const window = this.#window;
+    const isLeaving = !!await unless(this.#replica.stopping, this.#shouldLeave(entry));
+    if (!window.holds(entry)) return;
+    const delayMs = Math.max(entry.retryAtMs - now(), 0);
+    if (isLeaving) this.#rest(window.isPinned ? 0 : delayMs);
+    if (this.#policy.givesUp(entry, { isLeaving })) {
+      const [change] = await this.#prepare([entry]);
+      change.attempt = entry.attempts;
+      return this.#giveUp(entry, change, thrown);
+    }
+    const ageMs = Date.now() + delayMs + 1e3 - toMs(entry.message.timestampNanos);
+    if (ageMs >= this.#group.streamState.maxAgeMs) {
+      this.#replica.fail(workLost(`message ${entry.seq} expires before its next attempt`));
+    }
+    if (!window.isPinned) window.mode = "draining";
+  }
+  /**
+   * First wait for the other running calls, which may show that this replica works.
+   *
+   * @param {Entry} entry
+   */
+  async #shouldLeave(entry) {
+    const { scheduler, stopping: signal } = this.#replica;
+    const calls = [...scheduler.running].filter((it) => !it.isAtBarrier);
+    const isUndecided = (call) => scheduler.running.has(call) && call.batch[0].state === "running" && now() < call.beganAtMs + SLOW_MS;
+    const mayBeBroken = () => this.#policy.mayBeBroken(entry, now());
+    while (mayBeBroken() && await this.standbys.areWaiting()) {
+      if (!calls.some(isUndecided)) return mayBeBroken();
+      await (0, import_promises6.setTimeout)(POLL_MS, null, { signal });
+    }
+    return false;
+  }
+  /** @param {number} delayMs */
+  #rest(delayMs) {
+    this.#window.mode = "draining";
+    if (this.standbys.haveTurn) return;
+    const restMs = delayMs + this.#policy.restMs(now());
+    this.standbys.giveTurn(restMs);
+    warn(
+      `this replica of the worker ${this.#options.name} has no recent success, and leaves the changes to the others for ${Math.round(restMs / 1e3)} s`
+    );
+  }
+  /**
+   * @param {Entry} entry
+   * @param {DeliveredChange} change
+   * @param {Thrown} fatal
+   */
+  async #giveUp(entry, change, fatal) {
+    const window = this.#window;
+    while (!(window.holds(entry) && window.isLeased(now()))) {
+      if (!window.holds(entry) || this.#replica.stopping.aborted) return;
+      await (0, import_promises6.setTimeout)(POLL_MS);
+    }
+    const { onGiveUp } = this.#options;
+    const thrown = onGiveUp ? await thrownBy(() => onGiveUp(change, fatal.error)) : fatal;
+    if (thrown) {
+      entry.retryAtMs = now() + this.#policy.backoffMs(entry.attempts);
+      window.mode = "draining";
+      this.#replica.fail(thrown.error);
+    } else {
+      entry.state = "done";
+    }
+  }
+  /**
+   * Drop the stuck changes that the consumer no longer has.
+   *
+   * @param {ConsumerState} state
+   */
+  dropSkipped({ acknowledgedSeq }) {
+    const stuck = [
+      ...this.#window.list().filter((it) => it.failures && it.state === "waiting"),
+      ...[...this.running.keys()].filter((it) => it.isAtBarrier).map((it) => it.batch[0])
+    ];
+    const gone = stuck.filter((it) => it.seq <= acknowledgedSeq);
+    if (gone.length) this.#replica.spawn(this.#replica.losses.checkReturned(gone[0].message));
+    for (const entry of gone) {
+      this.#window.remove(entry);
+      warn(
+        `message ${entry.seq} of the worker ${this.#options.name} was skipped by an operator or removed from the stream (${entry.describe()})`
+      );
+    }
+  }
+  // --- changes that kill the process -------------------------------------------------------------
+  /**
+   * Examine a window that has just become complete.
+   *
+   * @param {ConsumerState} state
+   */
+  findSuspects({ metadata }) {
+    const { name, maxAttempts, changesAtOnce } = this.#options;
+    const count = markSuspects(this.#window, metadata, maxAttempts, changesAtOnce);
+    if (!count) return;
+    if (this.#window.isPinned) {
+      warn(
+        `replicas of the worker ${name} have died repeatedly with the same changes: ${count} of these now run alone, to find the one that kills the process`
+      );
+    } else {
+      const harmless = this.#window.entries.get(this.#failedSeq);
+      if (harmless) harmless.suspicion = "";
+    }
+  }
+  /**
+   * @param {Call} call
+   * @param {DeliveredChange[]} changes
+   */
+  async #trySuspect(call, changes) {
+    const { name, maxAttempts, onGiveUp } = this.#options;
+    const [entry] = call.batch;
+    if (entry.suspicion === "suspect" && !await this.#note(toSuspectNote(entry))) {
+      for (const each of this.#window.list()) each.suspicion = "";
+      const isOver = entry.attempts >= maxAttempts && !this.#window.isPinned;
+      if (isOver && onGiveUp) entry.suspicion = "culprit";
+    }
+    let thrown = null;
+    if (entry.suspicion === "culprit") {
+      const problem = `the process died or froze during the last attempt at message ${entry.seq}`;
+      const error = new Error(`${problem} (${entry.describe()})`);
+      warn(`the worker ${name} gives up: ${error.message}`);
+      await this.#giveUp(entry, changes[0], { error });
+    } else {
+      thrown = await this.#try(call, changes);
+    }
+    await this.#note("");
+    if (entry.state !== "running") entry.suspicion = "";
+    return thrown;
+  }
+  /**
+   * Return false if the user may not leave notes. A shutdown doesn't wait for an outage.
+   *
+   * @param {string} text
+   */
+  async #note(text) {
+    const consumer = this.#group.consumers[this.#number];
+    const write = (api) => consumer.note(api, SUSPECT_NOTE, () => text);
+    do {
+      const deadline = AbortSignal.timeout(SLOW_MS);
+      const isAllowed = await unless(deadline, this.#group.retry(write, deadline));
+      if (isAllowed !== void 0) return isAllowed;
+    } while (!this.#replica.stopping.aborted);
+    return true;
+  }
+  // --- slow calls --------------------------------------------------------------------------------
+  /** Return the calls that have been running for that long, the oldest first. */
+  slowCalls(longerThanMs = SLOW_MS) {
+    const beganBeforeMs = now() - longerThanMs;
+    return [...this.running.keys()].filter((it) => it.beganAtMs < beganBeforeMs);
+  }
+  warnIfSlow() {
+    for (const call of this.slowCalls(this.#group.ackWaitMs)) this.#warnOnce(call, "");
+    if (this.#window.isPinned && this.#window.mode !== "complete") {
+      const [oldest] = this.slowCalls();
+      if (oldest) this.#warnOnce(oldest, ", and all other documents wait for this call");
+    }
+  }
+  /**
+   * @param {Call} call
+   * @param {string} effect
+   */
+  #warnOnce(call, effect) {
+    const logged = this.running.get(call);
+    if (call.isAtBarrier || !logged || logged.includes(effect)) return;
+    logged.push(effect);
+    const [first, ...others] = call.batch;
+    const more = others.length ? `, and ${others.length} more` : "";
+    warn(
+      `the handler of the worker ${this.#options.name} has been running for ${Math.round((now() - call.beganAtMs) / 1e3)} s at message ${first.seq} (${first.describe()}${more})${effect}: \`timeoutMs\` can limit that`
+    );
+  }
+};
+
+// src/worker/window.mjs
+var MAX_RECALLED = 5e4;
+var Window = class {
+  /** @type {Map<number, Entry>} */
+  entries = /* @__PURE__ */ new Map();
+  sizeBytes = 0;
+  /** @type {"collecting" | "complete" | "draining" | "reclaiming"} */
+  mode = "collecting";
+  /** Whether the consumer may deliver several messages at once, to its pinned replica. */
+  isPinned = false;
+  /** The id for the next pull. */
+  pin = "";
+  /** The id that was reclaimed from another replica, which may still be using it. */
+  #sharedPin = "";
+  /** The number of the last delivery to this replica. */
+  consumerSeq = -1;
+  /** Whether a delivery has gone elsewhere since the window was last empty or complete. */
+  #hasGap = false;
+  #highestSeq = 0;
+  /** How many redelivered messages a collecting window must end up with; 0 if unknown. */
+  #redeliveriesDue = 0;
+  /** @type {Claim | null} */
+  #claim = null;
+  /**
+   * Started changes whose lease has ended, so that a direct redelivery isn't repeated.
+   *
+   * @type {Map<number, Entry>}
+   */
+  #disowned = /* @__PURE__ */ new Map();
+  /** @type {Reading[]} The last two, the newest first. */
+  #readings = [];
+  #leasedUntilMs = -Infinity;
+  #pinnedUntilMs = -Infinity;
+  #isInterrupted = false;
+  #leaseMs;
+  #isKeyed;
+  /**
+   * @param {number} ackWaitMs
+   * @param {{isKeyed: boolean}} options Unless keyed, the changes of all documents stay in order.
+   */
+  constructor(ackWaitMs, { isKeyed }) {
+    this.#leaseMs = ackWaitMs / 2;
+    this.#isKeyed = isKeyed;
+  }
+  get size() {
+    return this.entries.size;
+  }
+  list() {
+    return [...this.entries.values()];
+  }
+  // --- ownership ---------------------------------------------------------------------------------
+  /** @param {Entry} entry */
+  receive(entry) {
+    const { message, seq } = entry;
+    const consumerSeq = message.info.deliverySequence;
+    const held = this.entries.get(seq);
+    const isNext = consumerSeq === this.consumerSeq + 1;
+    const isOlder = seq <= this.#highestSeq && !held;
+    this.pin = message.headers?.get("Nats-Pin-Id") ?? "";
+    this.isPinned = !!this.pin;
+    this.#hasGap = this.size > 0 && (this.#hasGap || !isNext);
+    if (!this.size) {
+      this.#leasedUntilMs = Infinity;
+      this.#highestSeq = this.#redeliveriesDue = 0;
+      const isOnly = !this.isPinned || isNext && this.mode === "complete";
+      this.mode = isOnly && !entry.earlierDeliveries ? "complete" : "collecting";
+    } else if (this.mode !== "reclaiming" && (!isNext || isOlder && this.mode === "complete")) {
+      this.mode = "draining";
+      this.#isInterrupted = true;
+    }
+    this.#leasedUntilMs = Math.min(this.#leasedUntilMs, this.#leaseOf(consumerSeq));
+    this.consumerSeq = consumerSeq;
+    this.#highestSeq = Math.max(this.#highestSeq, seq);
+    const claim = this.#claim;
+    if (claim && claim.consumerSeq + 1 === consumerSeq) {
+      claim.consumerSeq = consumerSeq;
+      claim.pin = this.pin;
+      claim.seq = Math.max(claim.seq, seq);
+    }
+    if (held) {
+      held.message = message;
+    } else {
+      this.entries.set(seq, entry);
+      this.sizeBytes += message.data.length;
+    }
+  }
+  /**
+   * Date a delivery by the consumer's state: it may be late, and doesn't name its pull.
+   *
+   * @param {number} consumerSeq
+   */
+  #leaseOf(consumerSeq) {
+    const before = this.#readings.find((it) => it.state.consumerSeq < consumerSeq);
+    return before ? before.reportedAtMs + this.#leaseMs : -Infinity;
+  }
+  /**
+   * Say whether to wait for late deliveries, and read again before calling `confirm`.
+   *
+   * @param {Reading} reading
+   */
+  lacksDeliveries({ state, missing }) {
+    const isBehind = state.consumerSeq !== this.consumerSeq;
+    if (this.mode === "complete" && this.isPinned) return isBehind || missing > 0;
+    return isBehind && this.size > 0;
+  }
+  /**
+   * Apply the consumer's state, and renew the lease.
+   *
+   * @param {Reading} reading
+   * @param {number} nowMs
+   * @returns {Confirmation}
+   */
+  confirm(reading, nowMs) {
+    const { state, missing, askedAtMs, reportedAtMs } = reading;
+    const isOverdue = this.size > 0 && nowMs >= this.#leasedUntilMs + this.#leaseMs / 2;
+    this.#readings = [reading, ...this.#readings.slice(0, 1)];
+    this.#leasedUntilMs = reportedAtMs + this.#leaseMs;
+    this.#isInterrupted = false;
+    this.isPinned = state.isPinned;
+    this.#pinnedUntilMs = askedAtMs + PIN_MS;
+    if (this.pin !== state.pin) this.pin = "";
+    this.#hasGap ||= state.consumerSeq !== this.consumerSeq;
+    const isLost = this.#hasGap && (isOverdue || !this.isPinned);
+    if (isLost || state.consumerSeq < this.consumerSeq) {
+      const started = this.clear().filter((it) => it.state === "running" || it.state === "done");
+      if (started.length) this.#disowned = new Map(started.map((it) => [it.seq, it]));
+      return { disowned: started, recalled: [] };
+    }
+    if (isOverdue && this.isPinned) this.#drainWithoutClaim();
+    let recalled = this.#testClaim(state);
+    if (this.mode === "reclaiming") recalled = this.#continueReclaiming(reading);
+    else if (this.#hasGap || this.mode === "complete" && missing > 0) this.mode = "draining";
+    else if (this.mode === "collecting") this.#continueCollecting(reading);
+    if (this.mode === "complete" && this.isPinned) {
+      const { consumerSeq, pin } = this;
+      this.#claim = { consumerSeq, seq: state.deliveredSeq, pin, reportedAtMs };
+    }
+    return { disowned: [], recalled: nowMs < this.#pinnedUntilMs ? recalled : [] };
+  }
+  /** @param {Reading} reading */
+  #continueCollecting({ state, missing }) {
+    const redelivered = this.list().filter((it) => it.earlierDeliveries);
+    if (redelivered.length) this.#redeliveriesDue ||= redelivered.length + missing;
+    if (missing > 0) return;
+    const hasTooFew = redelivered.length > 0 && redelivered.length < this.#redeliveriesDue;
+    const isMiscounted = hasTooFew || redelivered.some((it) => it.seq <= state.acknowledgedSeq);
+    if (missing < 0 || isMiscounted && this.isPinned) this.mode = "draining";
+    else this.#complete();
+  }
+  #complete() {
+    this.mode = "complete";
+    this.#hasGap = false;
+    this.entries = new Map([...this.entries].sort(([a], [b]) => a - b));
+    this.#skipHandled();
+  }
+  /** Skip what has come straight back, unless its document's earlier change is repeated. */
+  #skipHandled() {
+    const repeated = /* @__PURE__ */ new Set();
+    for (const [seq, entry] of this.entries) {
+      const earlier = this.#disowned.get(seq);
+      const isHandled = earlier?.state === "done" && earlier.message.timestampNanos === entry.message.timestampNanos && earlier.deliveries === entry.earlierDeliveries;
+      if (isHandled && !repeated.has(entry.key)) entry.state = "done";
+      else repeated.add(entry.key);
+    }
+    this.#disowned.clear();
+  }
+  /** Suspend the lease until the next `confirm`, because a server may have restarted. */
+  interrupt() {
+    this.#isInterrupted = true;
+  }
+  /** @param {number} nowMs */
+  isLeased(nowMs) {
+    return nowMs < this.#leasedUntilMs && !this.#isInterrupted;
+  }
+  /** @param {number} nowMs */
+  notePull(nowMs) {
+    if (nowMs < this.#pinnedUntilMs) this.#pinnedUntilMs = nowMs + PIN_MS;
+  }
+  /** @param {number} nowMs */
+  mayStart(nowMs) {
+    const hasStalled = this.isPinned && nowMs >= this.#pinnedUntilMs;
+    return this.mode === "complete" && this.isLeased(nowMs) && !hasStalled;
+  }
+  /** @param {Entry} entry */
+  holds(entry) {
+    return this.entries.get(entry.seq) === entry;
+  }
+  /** @param {Entry} entry */
+  remove(entry) {
+    if (!this.holds(entry)) return;
+    this.entries.delete(entry.seq);
+    this.sizeBytes -= entry.message.data.length;
+  }
+  /** Forget all entries, and return them. */
+  clear() {
+    if (this.#hasGap && !this.#isClaimedPin(this.pin)) this.pin = "";
+    const entries = this.list();
+    this.entries.clear();
+    this.sizeBytes = 0;
+    this.mode = "collecting";
+    this.#claim = null;
+    return entries;
+  }
+  // --- the claim ---------------------------------------------------------------------------------
+  /** @param {string} pin */
+  #isClaimedPin(pin) {
+    return !!pin && pin === this.#claim?.pin && pin !== this.#sharedPin;
+  }
+  #drainWithoutClaim() {
+    this.mode = "draining";
+    this.#claim = null;
+  }
+  /**
+   * At the first gap, either end the claim or return the deliveries to recall.
+   *
+   * @param {ConsumerState} state
+   */
+  #testClaim(state) {
+    const claim = this.#claim;
+    if (!claim || claim.hasSurvivedGap || state.consumerSeq === claim.consumerSeq) return [];
+    const held = this.list().filter(({ seq }) => state.acknowledgedSeq < seq && seq <= claim.seq);
+    claim.hasSurvivedGap = this.#isClaimedPin(state.pin) || held.length > 0 && state.consumerSeq - claim.consumerSeq < state.unacknowledged || held.some((it) => it.state === "running" && it.receivedAtMs < claim.reportedAtMs);
+    if (claim.hasSurvivedGap) return this.#missed(claim, state);
+    this.#claim = null;
+    return [];
+  }
+  /**
+   * @param {Claim} claim
+   * @param {ConsumerState} state
+   */
+  #missed(claim, { deliveredSeq }) {
+    const firstSeq = Math.max(claim.seq, deliveredSeq - MAX_RECALLED) + 1;
+    const missed = [];
+    for (let seq = firstSeq; seq <= deliveredSeq; seq++) {
+      if (!this.entries.has(seq)) missed.push(seq);
+    }
+    return missed;
+  }
+  /**
+   * Try to complete a draining window again, and say whether that has begun.
+   *
+   * @param {number} nowMs
+   */
+  reclaim(nowMs) {
+    if (this.#claim && this.isLeased(nowMs) && !this.nextAcknowledgements(nowMs).length) {
+      this.mode = "reclaiming";
+    }
+    return this.mode === "reclaiming";
+  }
+  /**
+   * Pull with the other replica's pin, which that replica gives up when it sees a gap.
+   *
+   * @param {Reading} reading
+   */
+  #continueReclaiming({ state, missing }) {
+    const entries = inStreamOrder(this.entries.values());
+    const isRunning = entries.some((it) => it.state === "running");
+    if (!this.#claim || !isRunning || missing < 0 || entries[0].seq <= state.acknowledgedSeq) {
+      this.#drainWithoutClaim();
+      return [];
+    }
+    if (state.pin !== this.pin) this.pin = this.#sharedPin = state.pin;
+    if (missing) return this.#missed(this.#claim, state);
+    if (state.consumerSeq !== this.consumerSeq) {
+      const newest = entries.findLast((it) => it.state === "waiting");
+      return newest ? [newest.seq] : [];
+    }
+    this.#complete();
+    return [];
+  }
+  // --- order -------------------------------------------------------------------------------------
+  /** Yield the waiting changes that no earlier change holds up, regardless of any backoff. */
+  *heads() {
+    const seen = /* @__PURE__ */ new Set();
+    for (const entry of this.entries.values()) {
+      if (entry.state === "waiting" && (entry.key ? !seen.has(entry.key) : !seen.size)) yield entry;
+      if (!entry.key || !this.#isKeyed) return;
+      seen.add(entry.key);
+    }
+  }
+  /**
+   * Return the oldest changes that one call of the handler may take, if `mayStart`.
+   *
+   * @param {number} nowMs
+   * @returns {Entry[]}
+   */
+  nextBatch(nowMs) {
+    const batch = [];
+    const blocked = /* @__PURE__ */ new Set();
+    let limit = Infinity;
+    for (const entry of this.entries.values()) {
+      const isReady = entry.state === "waiting" && entry.retryAtMs <= nowMs;
+      if (!entry.key) return isReady && !batch.length && !blocked.size ? [entry] : batch;
+      if (isReady && !blocked.has(entry.key) && batch.length < entry.batchLimit) {
+        limit = Math.min(limit, entry.batchLimit);
+        if (batch.push(entry) >= limit) break;
+      } else if (this.#isKeyed) blocked.add(entry.key);
+      else break;
+    }
+    return batch;
+  }
+  /**
+   * Return the handled changes to acknowledge at once, each document's in their order.
+   *
+   * @param {number} nowMs
+   */
+  nextAcknowledgements(nowMs) {
+    const isCounting = this.mode === "collecting" || this.mode === "reclaiming";
+    if (isCounting || !this.isLeased(nowMs)) return [];
+    const entries = this.list();
+    const end = entries.findLastIndex((it) => it.state === "done") + 1;
+    const handled = /* @__PURE__ */ new Map();
+    const blocked = /* @__PURE__ */ new Set();
+    for (const entry of entries.slice(0, end)) {
+      if (entry.state !== "done") blocked.add(entry.key);
+      if (blocked.has(entry.key)) continue;
+      const earlier = handled.get(entry.key);
+      if (earlier) earlier.push(entry);
+      else handled.set(entry.key, [entry]);
+    }
+    return [...handled.values()].flatMap((it) => it.length > 1 ? it.slice(0, -1) : it);
+  }
+};
+
+// src/worker/partition.mjs
+var [ACK, NAK, IN_PROGRESS] = ["+ACK", "-NAK", "+WPI"];
+var MAX_WINDOW_BYTES = 64 * 2 ** 20;
+var MAX_ABSENCES = 8;
+var HANDOVER_NOTE_MS = 2e3;
+var FAREWELL_MS = 8e3;
+var Partition = class {
+  #pullAlarm = new Alarm();
+  #ackAlarm = new Alarm();
+  #pulledAtMs = 0;
+  #renewedAtMs = 0;
+  #syncedAtMs = 0;
+  #wasInterrupted = true;
+  #absences = 0;
+  /** @type {Message | undefined} */
+  #lastMessage;
+  /** The oldest of the messages that were last returned to JetStream. */
+  #returnedSeq = 0;
+  #isRecalling = false;
+  #replica;
+  #group;
+  #consumer;
+  #standbys;
+  #inbox;
+  #state;
+  #renewMs;
+  #pullMs;
+  /**
+   * @param {Replica} replica
+   * @param {number} number
+   * @param {ConsumerState} state
+   * @param {Progress} progress
+   */
+  constructor(replica, number, state, progress) {
+    const { group, options } = replica;
+    this.#replica = replica;
+    this.#group = group;
+    this.#consumer = group.consumers[number];
+    this.#state = state;
+    this.#renewMs = group.ackWaitMs / 5;
+    this.#pullMs = Math.min(PULL_WAIT_MS, this.#renewMs);
+    this.progress = progress;
+    this.window = new Window(group.ackWaitMs, { isKeyed: options.concurrency > 1 });
+    this.window.interrupt();
+    this.attempts = new Attempts(replica, number, this.window, () => this.wake());
+    this.#standbys = this.attempts.standbys;
+    this.#inbox = new PullInbox(group.connection, (reply) => {
+      try {
+        this.#receive(new Message(reply));
+      } catch (error) {
+        this.window.mode = "draining";
+        replica.fail(error);
+      }
+    });
+    this.api = group.newApi();
+  }
+  wake() {
+    this.#pullAlarm.set();
+    this.#ackAlarm.set();
+  }
+  /** Return after the replica has stopped, and this partition's changes are settled. */
+  async run() {
+    const ending = new AbortController();
+    const ackApi = this.#group.newApi(ending.signal);
+    this.#replica.spawn(
+      this.#repeat(
+        ackApi,
+        () => this.#acknowledge(ackApi),
+        () => ending.signal.aborted
+      )
+    );
+    const onStatus = ({ type }) => type === "disconnect" && this.#interrupt();
+    const listeners = statusListeners(this.#group.connection).add(onStatus);
+    try {
+      await this.#repeat(
+        this.api,
+        () => this.#step(),
+        () => this.#isFinished()
+      );
+    } finally {
+      this.window.mode = "draining";
+      listeners.delete(onStatus);
+      this.#inbox.close();
+      ending.abort();
+      this.#ackAlarm.set();
+    }
+    await this.#leaveNote().catch(() => {
+    });
+  }
+  /**
+   * @param {Api} api
+   * @param {() => Promise<void>} step
+   * @param {() => boolean} isOver
+   */
+  async #repeat(api, step, isOver) {
+    while (!isOver()) {
+      try {
+        await step();
+        api.outage.end();
+      } catch (error) {
+        this.#interrupt();
+        this.#replica.updatePhase();
+        if (!isOver()) await api.recover(error);
+      }
+    }
+  }
+  #interrupt() {
+    this.window.interrupt();
+    this.#wasInterrupted = true;
+    this.#pullAlarm.set();
+  }
+  #isFinished() {
+    if (!this.#replica.stopping.aborted || this.attempts.running.size) return false;
+    const busyAtMs = Math.max(this.attempts.endedAtMs, this.#pulledAtMs);
+    const isEmpty = !this.window.size && !this.#mayGetLateDeliveries();
+    return isEmpty || now() > busyAtMs + this.#group.ackWaitMs;
+  }
+  /** In a cluster, a pull can end before its messages arrive. */
+  #mayGetLateDeliveries() {
+    return !!this.window.pin && this.#pulledAtMs > this.#syncedAtMs && !this.#wasInterrupted;
+  }
+  async #step() {
+    const { window } = this;
+    if (this.#needsSync()) await this.#sync();
+    if (this.#replica.stopping.aborted) {
+      this.#replica.schedule();
+      window.mode = "draining";
+    }
+    if (window.mode === "draining" && window.size) await this.#drain();
+    else if (this.#wantsMessages()) await this.#pull();
+    else if (!this.#isFinished()) await this.#pullAlarm.nap(this.#pullMs);
+    const slow = this.attempts.slowCalls(this.#pullMs / 2).at(0)?.batch[0];
+    if (slow && window.holds(slow) && slow.receivedAtMs > this.#renewedAtMs) {
+      this.api.connection.publish(slow.message.reply, IN_PROGRESS);
+    }
+    this.attempts.warnIfSlow();
+  }
+  // --- pulling -----------------------------------------------------------------------------------
+  #wantsMessages() {
+    if (this.window.size) return this.window.isPinned;
+    const isBusy = this.attempts.running.size || this.progress.doubts.length;
+    return !(this.#standbys.haveTurn || isBusy || this.#replica.stopping.aborted);
+  }
+  /** Wait up to a second. A shutdown awaits the pull, so that no message is stranded. */
+  async #pull() {
+    const { window, api } = this;
+    const { config, unacknowledged } = this.#state;
+    const isComplete = window.mode === "complete";
+    let [batch, maxBytes] = [1, 0];
+    if (window.pin) {
+      const missing = unacknowledged - window.size;
+      batch = window.mode === "collecting" ? Math.max(missing, 1) : config.max_ack_pending;
+      batch = Math.min(batch, config.max_batch || batch);
+      maxBytes = 2 * (api.connection.info?.max_payload ?? 2 ** 20);
+    }
+    const hasTooMany = window.size > 2 * config.max_ack_pending;
+    const isFull = isComplete && (window.sizeBytes >= MAX_WINDOW_BYTES || hasTooMany);
+    const request = {
+      batch,
+      max_bytes: isFull ? 1 : maxBytes,
+      // 1 only keeps the pin
+      expires: Math.round(this.#pullMs * NS_PER_MS),
+      group: PRIORITY_GROUP,
+      id: window.pin
+    };
+    this.#pulledAtMs = now();
+    window.notePull(this.#pulledAtMs);
+    this.#standbys.ownPulls = 1;
+    const status = await api.pull(this.#consumer.name, request, this.#inbox).finally(() => this.#standbys.ownPulls = 0);
+    if (!status) return;
+    const { code, description } = status;
+    if (code === 423 || code === 400 && window.pin) {
+      window.pin = "";
+      window.interrupt();
+    } else if (code !== 408 && !/Exceeds MaxBytes|Completed/.test(description)) {
+      throw new UnavailableError(description || "the consumer doesn't answer");
+    }
+    if (isFull && code === 409) await this.#pullAlarm.nap(this.#pullMs);
+  }
+  /** @param {Message} message */
+  #receive(message) {
+    const { window, progress } = this;
+    const { partitions, stream } = this.#group;
+    const entry = this.#toEntry(message);
+    if (!entry.collection) progress.skip(message);
+    else progress.deliver(message, partitions.count === 1 ? linkOf(message, stream) : NO_LINK);
+    this.#lastMessage = message;
+    window.receive(entry);
+    if (!this.#standbys.ownPulls) this.#pullAlarm.set();
+    if (window.isPinned && this.#standbys.haveTurn) window.mode = "draining";
+    if (entry.state === "done") this.#ackAlarm.set();
+    this.#replica.scheduleSoon();
+  }
+  /**
+   * Throws ChangesLostError for an event of other partitions.
+   *
+   * @param {Message} message
+   */
+  #toEntry(message) {
+    const { partitions } = this.#group;
+    if (!partitions.fit(message)) throw this.#group.subjectsChanged();
+    const { selection, batchSize } = this.#replica.options;
+    const { headers, seq } = message;
+    const maxBatch = headers?.has("Mnc-Payload") ? 1 : batchSize || 1;
+    const change = decodeEvent(message, message.data);
+    const collection = headers?.has("Nats-Marker-Reason") ? "" : selection.collectionOf(change);
+    const entry = new Entry(message, change, collection, now(), maxBatch);
+    entry.isShared = partitions.count > 1 && covers(partitions.drops, message.subject);
+    if (!collection || !selection.hasOperation(change)) {
+      entry.state = "done";
+      entry.key = String(seq);
+    }
+    return entry;
+  }
+  // --- comparing the window with the consumer ----------------------------------------------------
+  #needsSync() {
+    const { window } = this;
+    if (this.#needsRenewal() || window.size && window.mode === "collecting") return true;
+    if (this.#replica.stopping.aborted || window.size && window.mode === "draining") {
+      return this.#mayGetLateDeliveries();
+    }
+    const hasLostPin = window.isPinned && !window.pin;
+    return window.size > 0 && (hasLostPin || !window.mayStart(now()));
+  }
+  #needsRenewal() {
+    const isDue = now() >= this.#renewedAtMs + Math.min(this.#renewMs, this.#group.intervalMs);
+    return isDue || this.#wasInterrupted || !this.window.isLeased(now());
+  }
+  async #sync() {
+    const { window } = this;
+    const { streamState, partitions, publications } = this.#group;
+    const known = partitions.count === 1 ? [...publications.values()] : [];
+    const eventSeq = Math.max(0, ...known.map((it) => it.link.previous));
+    if (this.#needsRenewal()) this.#reportProgress();
+    let reading, pauses;
+    for (; ; ) {
+      const { consumerSeq } = window;
+      reading = await this.#read();
+      if (consumerSeq !== window.consumerSeq) continue;
+      pauses ??= reading.state.pin === window.pin ? [0.1, 0.4] : [0.1];
+      const share = pauses.shift();
+      if (!share || !window.lacksDeliveries(reading)) break;
+      await (0, import_promises7.setTimeout)(share * this.#pullMs);
+    }
+    this.progress.observe(reading.state, streamState.lastSeq, eventSeq, this.#wasInterrupted);
+    const recalled = this.#confirm(reading);
+    if (recalled.length) {
+      if (window.mode === "reclaiming") this.#replica.spawn(this.#recallDuringPull(recalled));
+      else await this.#recall(this.api, recalled);
+    }
+    this.#sharePins(reading.state);
+    this.api.outage.end();
+    this.#replica.updatePhase();
+    this.#replica.scheduleSoon();
+    this.#ackAlarm.set();
+  }
+  #reportProgress() {
+    this.#renewedAtMs = now();
+    for (const { message } of this.window.entries.values()) {
+      this.api.connection.publish(message.reply, IN_PROGRESS);
+    }
+  }
+  /** @returns {Promise<Reading>} */
+  async #read() {
+    const [held, askedAtMs, reportedAtMs] = [this.window.size, now(), this.#renewedAtMs];
+    const state = await this.#consumer.read(this.api).catch((error) => {
+      if (!hasCode(error, NO_CONSUMER) || ++this.#absences < MAX_ABSENCES) throw error;
+      throw workLost(`the consumer ${this.#consumer.name} or its stream was deleted`);
+    });
+    this.#absences = 0;
+    return { state, missing: state.unacknowledged - held, askedAtMs, reportedAtMs };
+  }
+  /**
+   * Apply a reading, and return the stream sequence numbers to recall.
+   *
+   * @param {Reading} reading
+   */
+  #confirm(reading) {
+    const { window, attempts } = this;
+    const state = this.#state = reading.state;
+    this.#syncedAtMs = now();
+    this.#wasInterrupted = false;
+    const earlierMode = window.mode;
+    const { disowned, recalled } = window.confirm(reading, this.#syncedAtMs);
+    this.#warnOfDisowned(disowned);
+    if (earlierMode === "collecting") inherit(window, state.metadata);
+    if (earlierMode === "collecting" && window.mode === "complete") {
+      this.#replica.policy.takeOver(window, this.#syncedAtMs);
+      attempts.findSuspects(state);
+    }
+    attempts.dropSkipped(state);
+    this.#standbys.observe(state);
+    return recalled;
+  }
+  /** @param {Entry[]} started */
+  #warnOfDisowned(started) {
+    if (!started.length) return;
+    warn(
+      `message ${started[0].seq} of the worker ${this.#group.name} may be handled twice: NATS was unreachable, or the process stalled for longer than the consumer's ack_wait`
+    );
+  }
+  /**
+   * Leave this partition to a standby if this replica has more than its share.
+   *
+   * @param {ConsumerState} state
+   */
+  #sharePins(state) {
+    const { window } = this;
+    const { partitions } = this.#replica;
+    const share = Math.ceil(partitions.length / (state.waitingPulls + 1));
+    const isSettled = window.mode === "complete" && !this.attempts.slowCalls().length;
+    if (window.pin && isSettled && partitions.filter((it) => it.window.pin).length > share) {
+      window.pin = "";
+      window.mode = "draining";
+      this.#standbys.giveTurn(MIN_REST_MS);
+    }
+  }
+  // --- answering ---------------------------------------------------------------------------------
+  /** @param {Api} api */
+  async #acknowledge(api) {
+    let entries;
+    while (!(entries = this.window.nextAcknowledgements(now())).length) {
+      await this.#ackAlarm.nap();
+      if (api.signal?.aborted) return;
+    }
+    await api.answer(entries.map((it) => [it.message.reply, ACK]));
+    for (const entry of entries) this.window.remove(entry);
+    this.#pullAlarm.set();
+    this.#replica.scheduleSoon();
+  }
+  /**
+   * Reject messages that this replica hasn't received. JetStream ignores other numbers.
+   *
+   * @param {Api} api
+   * @param {number[]} seqs At least one.
+   */
+  async #recall(api, seqs) {
+    const [model, { consumerSeq }] = [this.#lastMessage, this.#state];
+    if (model) await api.answer(seqs.map((seq) => [replyFor(model, seq, consumerSeq), NAK]));
+  }
+  /**
+   * Recall twice: JetStream serves pulls in turn, and the other replica's comes first.
+   *
+   * @param {number[]} seqs
+   */
+  async #recallDuringPull(seqs) {
+    if (this.#isRecalling) return;
+    this.#isRecalling = true;
+    const [window, api] = [this.window, this.#group.newApi(this.#replica.stopping)];
+    try {
+      for (let round = 0; round < 2; round++) {
+        await (0, import_promises7.setTimeout)(this.#pullMs / 4);
+        if (window.mode === "reclaiming" && window.isLeased(now())) await this.#recall(api, seqs);
+      }
+    } catch (error) {
+      if (!(error instanceof UnavailableError)) throw error;
+    } finally {
+      this.#isRecalling = false;
+    }
+  }
+  /** Return the remaining messages, once the handled ones are acknowledged. */
+  async #drain() {
+    const { window, attempts } = this;
+    const nowMs = now();
+    const isLeaving = this.#replica.stopping.aborted || this.#standbys.haveTurn;
+    if (!isLeaving && attempts.slowCalls().length && window.reclaim(nowMs)) return;
+    if (attempts.running.size || window.nextAcknowledgements(nowMs).length) {
+      this.#ackAlarm.set();
+      await this.#pullAlarm.nap(this.#pullMs);
+    } else if (window.isLeased(nowMs)) {
+      if (window.isPinned || !window.list().some((it) => it.retryAtMs)) await this.#noteHandover();
+      if (!window.isLeased(now())) await this.#sync();
+      const isDraining = window.size && window.mode === "draining";
+      if (isDraining && window.isLeased(now())) await this.#returnMessages();
+    }
+  }
+  /** Don't wait long: without the note, the handover only counts as an attempt. */
+  async #noteHandover() {
+    const text = (state) => toNote(this.window.list(), state.metadata, state.acknowledgedSeq);
+    const write = (api) => this.#consumer.note(api, HANDOVER_NOTE, text);
+    await this.#group.retry(write, AbortSignal.timeout(HANDOVER_NOTE_MS)).catch(() => {
+    });
+  }
+  async #returnMessages() {
+    const [window, nowMs] = [this.window, now()];
+    const entries = inStreamOrder(window.clear());
+    this.#returnedSeq = entries[0].seq;
+    const unhandled = window.isPinned && entries.find((it) => it.state !== "done");
+    if (unhandled) this.#replica.spawn(this.#replica.losses.checkReturned(unhandled.message));
+    const rejection = (entry) => {
+      const delayMs = window.isPinned ? 0 : entry.retryAtMs - nowMs;
+      return delayMs > 0 ? `${NAK} {"delay":${Math.round(delayMs * NS_PER_MS)}}` : NAK;
+    };
+    await this.api.answer(entries.map((it) => [it.message.reply, rejection(it)]));
+  }
+  /** Store the progress, because a purge or an expiry also changes the consumer's state. */
+  async #leaveNote() {
+    const api = this.#group.newApi(AbortSignal.timeout(FAREWELL_MS));
+    const { lastSeq } = await api.streamState();
+    const state = await this.#consumer.read(api);
+    this.progress.observe(state, lastSeq);
+    const oldestSeq = Math.max(state.acknowledgedSeq + 1, this.#returnedSeq);
+    const note = this.progress.toNote(state.unacknowledged ? oldestSeq : 0);
+    await this.#consumer.note(api, PROGRESS_NOTE, () => note);
+  }
+};
+
+// src/worker/scheduler.mjs
+var Scheduler = class {
+  /** @type {Set<Call>} */
+  running = /* @__PURE__ */ new Set();
+  /** When a batch or a trial that `start` has held back is due. */
+  wakeAtMs = Infinity;
+  #policy;
+  #concurrency;
+  #batchWaitMs;
+  #ackWaitMs;
+  /**
+   * @param {Policy} policy
+   * @param {number} concurrency
+   * @param {number} batchWaitMs
+   * @param {number} ackWaitMs
+   */
+  constructor(policy, concurrency, batchWaitMs, ackWaitMs) {
+    this.#policy = policy;
+    this.#concurrency = concurrency;
+    this.#batchWaitMs = batchWaitMs;
+    this.#ackWaitMs = ackWaitMs;
+  }
+  /**
+   * Return as many new calls as the order and the policy allow, the oldest first.
+   *
+   * @param {Window[]} windows
+   * @param {number} nowMs
+   * @returns {Call[]}
+   */
+  start(windows, nowMs) {
+    this.wakeAtMs = Infinity;
+    windows = windows.filter((it) => it.size && it.mayStart(nowMs));
+    if (!windows.length) return [];
+    const calls = [...this.running].filter((it) => !it.isAtBarrier);
+    const recent = calls.filter((it) => nowMs < it.beganAtMs + this.#ackWaitMs);
+    if (calls.length >= this.#concurrency || recent.some((it) => it.batch[0].suspicion)) return [];
+    if (this.#policy.isOpen) return this.#startTrial(windows, recent, nowMs);
+    const free = Math.min(this.#concurrency - calls.length, this.#policy.maxCalls - recent.length);
+    let ready = windows.map((window) => ({ window, batch: this.#nextBatch(window, nowMs) }));
+    const started = [];
+    while (started.length < free) {
+      ready = ready.filter((it) => it.batch.length);
+      if (!ready.length) break;
+      const oldest = ready.reduce((a, b) => a.batch[0].seq <= b.batch[0].seq ? a : b);
+      const { window, batch } = oldest;
+      if (batch[0].suspicion) {
+        return recent.length || started.length ? started : [this.#begin(window, batch, nowMs)];
+      }
+      started.push(this.#begin(window, batch, nowMs));
+      if (started.length < free) oldest.batch = this.#nextBatch(window, nowMs);
+    }
+    return started;
+  }
+  /** @param {Call} call */
+  end(call) {
+    this.running.delete(call);
+    for (const entry of call.batch) if (entry.state !== "done") entry.state = "waiting";
+  }
+  /**
+   * @param {Window[]} windows
+   * @param {Call[]} recent
+   * @param {number} nowMs
+   */
+  #startTrial(windows, recent, nowMs) {
+    const heads = inStreamOrder(windows.flatMap((it) => [...it.heads()]));
+    if (!heads.length) return [];
+    const [entry, atMs] = this.#policy.nextTrial(heads, recent, nowMs);
+    if (atMs > nowMs) {
+      this.wakeAtMs = atMs;
+      return [];
+    }
+    const isOldest = entry === heads[0];
+    const window = (
+      /** @type {Window} */
+      windows.find((it) => it.holds(entry))
+    );
+    const batch = isOldest ? this.#nextBatch(window, nowMs) : [entry];
+    if (!batch.length || entry.suspicion && recent.length) return [];
+    this.wakeAtMs = nowMs;
+    return [this.#begin(window, batch, nowMs, isOldest ? "oldest" : "probe")];
+  }
+  /**
+   * @param {Window} window
+   * @param {number} nowMs
+   */
+  #nextBatch(window, nowMs) {
+    const batch = window.nextBatch(nowMs);
+    if (!window.isPinned || !batch.length || batch.length >= batch[0].batchLimit) return batch;
+    const dueAtMs = batch[0].receivedAtMs + this.#batchWaitMs;
+    if (dueAtMs <= nowMs) return batch;
+    this.wakeAtMs = Math.min(this.wakeAtMs, dueAtMs);
+    return [];
+  }
+  /**
+   * @param {Window} window
+   * @param {Entry[]} batch
+   * @param {number} nowMs
+   * @param {Call["role"]} role
+   */
+  #begin(window, batch, nowMs, role = "regular") {
+    for (const entry of batch) entry.state = "running";
+    const call = { window, batch, beganAtMs: nowMs, role, isAtBarrier: batch[0].isShared };
+    this.running.add(call);
+    return call;
+  }
+};
+
+// src/worker/replica.mjs
+var [MAX_BLOCKING_MS, BREAK_MS] = [50, 5];
+var Replica = class {
+  /** @type {Partition[]} */
+  partitions = [];
+  /** Known once there are partitions. */
+  scheduler = (
+    /** @type {Scheduler} */
+    {}
+  );
+  #stopper = new AbortController();
+  stopping = this.#stopper.signal;
+  /** @type {LossWatch} */
+  losses = new LossWatch(this);
+  /** @type {Set<Promise<unknown>>} */
+  #tasks = /* @__PURE__ */ new Set();
+  /** @type {Thrown | undefined} */
+  #thrown;
+  #isScheduled = false;
+  /** @type {NodeJS.Timeout | undefined} */
+  #timer;
+  /** When the first of the calls that were started together got to run. */
+  #firstCallAtMs = Infinity;
+  #breakUntilMs = 0;
+  /**
+   * @param {NatsConnection} connection
+   * @param {string} stream
+   * @param {Options} options
+   * @param {WorkerState} state
+   */
+  constructor(connection, stream, options, state) {
+    this.options = options;
+    this.state = state;
+    this.group = new Group(connection, stream, options, this.stopping);
+    this.policy = new Policy(options.retryDelayMs, options.maxAttempts);
+    (0, import_node_events.setMaxListeners)(0, this.stopping);
+  }
+  /** @param {AbortSignal} [signal] */
+  async run(signal) {
+    if (signal?.aborted) return;
+    const stop = () => this.#stop();
+    signal?.addEventListener("abort", stop);
+    this.spawn(this.#start());
+    while (this.#tasks.size) await Promise.all(this.#tasks);
+    signal?.removeEventListener("abort", stop);
+    clearTimeout(this.#timer);
+    this.partitions = [];
+    if (this.#thrown) throw this.#thrown.error;
+  }
+  async #start() {
+    const { group, options } = this;
+    await group.findStream();
+    this.state.phase = "running";
+    const states = await group.join();
+    const concurrency = options.concurrency > 1 ? options.concurrency : states.length;
+    this.scheduler = new Scheduler(this.policy, concurrency, options.batchWaitMs, group.ackWaitMs);
+    const progress = states.map((it) => new Progress(it, states, group.floorSeq));
+    this.partitions = states.map((it, number) => new Partition(this, number, it, progress[number]));
+    for (const partition of this.partitions) this.spawn(partition.run());
+    this.spawn(group.watch());
+    this.spawn(this.losses.run(progress));
+  }
+  /**
+   * Make `run` wait for a job, which may end by throwing the reason of `stopping`.
+   *
+   * @param {Promise<unknown>} job
+   */
+  spawn(job) {
+    const task = unless(this.stopping, job).catch((error) => this.fail(error));
+    this.#tasks.add(task);
+    task.then(() => this.#tasks.delete(task));
+  }
+  /** @param {unknown} error */
+  fail(error) {
+    this.#thrown ??= { error };
+    this.#stop();
+  }
+  #stop() {
+    this.#stopper.abort();
+    this.losses.alarm.set();
+    this.resume();
+  }
+  resume() {
+    for (const partition of this.partitions) partition.wake();
+    this.scheduleSoon();
+  }
+  updatePhase() {
+    const isCutOff = this.partitions.some((it) => it.api.outage.isPersistent);
+    this.state.phase = isCutOff ? "disconnected" : "running";
+  }
+  // --- scheduling --------------------------------------------------------------------------------
+  /** Call `schedule` once for all that happens in this turn of the event loop. */
+  scheduleSoon() {
+    if (this.#isScheduled) return;
+    this.#isScheduled = true;
+    setImmediate(() => this.schedule());
+  }
+  /** Start the calls that are due. */
+  schedule() {
+    this.#isScheduled = false;
+    const nowMs = now();
+    if (nowMs < this.#breakUntilMs) return this.#scheduleIn(this.#breakUntilMs - nowMs);
+    const owners = /* @__PURE__ */ new Map();
+    for (const { window, progress, attempts } of this.partitions) {
+      const isClosing = window.isPinned && this.stopping.aborted;
+      if (progress.doubts.length) this.losses.alarm.set();
+      else if (window.size && !isClosing) owners.set(window, attempts);
+    }
+    if (!owners.size) return;
+    for (const call of this.scheduler.start([...owners.keys()], nowMs)) {
+      this.#firstCallAtMs = Infinity;
+      owners.get(call.window)?.start(call);
+    }
+    if (this.scheduler.wakeAtMs < Infinity) this.#scheduleIn(this.scheduler.wakeAtMs - nowMs);
+  }
+  /** @param {number} waitMs */
+  #scheduleIn(waitMs) {
+    clearTimeout(this.#timer);
+    this.#timer = after(waitMs, () => this.schedule());
+  }
+  /**
+   * Say whether to put a call off, because those before it have blocked the event loop.
+   *
+   * Otherwise 16 handlers that block for 0.3 seconds each would outlast the pin. As microtasks, all
+   * calls would pass this check before the first handler blocks. So each call waits for an immediate
+   * of its own, before which Node runs all microtasks of the previous call.
+   */
+  async needsBreak() {
+    await (0, import_promises8.setImmediate)();
+    const nowMs = now();
+    this.#firstCallAtMs = Math.min(this.#firstCallAtMs, nowMs);
+    const isBlocked = nowMs > this.#firstCallAtMs + MAX_BLOCKING_MS;
+    if (isBlocked) this.#breakUntilMs = nowMs + BREAK_MS;
+    return isBlocked;
+  }
+};
+
+// src/worker/work.mjs
+async function work(connection, stream, collection, name, handler, options = {}) {
+  const state = options.state ?? new WorkerState();
+  state.phase = "starting";
+  state.error = void 0;
+  try {
+    checkStreamName(stream);
+    const checked = new Options(collection, name, handler, options);
+    await new Replica(connection, stream, checked, state).run(options.signal);
+    state.phase = "stopped";
+  } catch (error) {
+    state.phase = "failed";
+    state.error = error;
+    warn(`the worker ${name} has ended: ${describeError(error)}`);
+    await (0, import_promises9.setImmediate)();
+    throw error;
+  }
+}
+// Annotate the CommonJS export names for ESM import in node:
+0 && (module.exports = {
+  ChangesLostError,
+  DamagedPayloadError,
+  HistoryIncompleteError,
+  NoDocumentError,
+  PermissionDeniedError,
+  WorkerState,
+  decode,
+  follow,
+  followChanges,
+  makeChange,
+  read,
+  restoreChange,
+  toId,
+  toKey,
+  toToken,
+  work
+});

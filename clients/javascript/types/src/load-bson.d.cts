@@ -1,0 +1,2 @@
+declare function _exports(): any;
+export = _exports;

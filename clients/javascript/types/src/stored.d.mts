@@ -1,0 +1,12 @@
+/** @import { DeliveredChange } from "./change.mjs" */
+/**
+ * Return the change that `JSON.stringify(change)` has stored, from that text or its parsed form.
+ *
+ * Throws SyntaxError or TypeError for anything else.
+ *
+ * @template [Document=Record<string, unknown>]
+ * @param {string | object} json
+ * @returns {DeliveredChange<Document>}
+ */
+export function restoreChange<Document = Record<string, unknown>>(json: string | object): DeliveredChange<Document>;
+import type { DeliveredChange } from "./change.mjs";
