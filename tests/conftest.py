@@ -23,6 +23,7 @@ from pymongo import MongoClient
 from tests.conformance.harness import client_packages, drivers
 from tests.conformance.services import worker_programs
 from tests.support.browser import browser, open_tab
+from tests.support.folder_times import print_times
 from tests.support.logs import unchanged_logging
 from tests.support.selection import add_markers, longest_first, marked_servers
 from tests.support.servers import (
@@ -64,8 +65,9 @@ put_on_path()
 
 
 def pytest_addoption(parser):
-    """Add `--drop-settings`, and the option with which `.scripts/soak` requests its report."""
+    """Add `--drop-settings`, and the options for the reports of `.ci/run` and `.scripts/soak`."""
     add_option(parser)
+    parser.addoption("--times", action="store_true", help="print the time by folder and by file")
     parser.addoption(
         "--soak-report", type=Path, help="print a line a fault, and write them to this file"
     )
@@ -87,6 +89,8 @@ def pytest_report_header():
 
 def pytest_terminal_summary(terminalreporter, config):
     """Say that markers have left tests out, because `pytest -n` doesn't count those."""
+    if config.getoption("--times"):
+        print_times(terminalreporter)
     if (selected := config.option.markexpr) not in ("", "not soak"):
         terminalreporter.write_line(
             f'Selected by -m "{selected}". For the whole suite, run: .scripts/test --all'
