@@ -60,7 +60,7 @@ def test_commands_import_only_what_they_need(script, slow):
 @pytest.mark.parametrize("name", _COMMANDS)
 def test_every_command_has_help(name, capsys):
     """Each registered subcommand can be imported and responds to `--help`."""
-    assert run([name, "--help"]) == 0
+    assert run([name, "--help"]) == run([name, "-h"]) == 0
     assert f"mnc {name}" in capsys.readouterr().out
 
 
