@@ -235,8 +235,10 @@ class Kind(Enum):
     )
     CHANGES_UNCERTAIN = _Definition(
         "warning",
-        "changes may have been skipped when the stream, the checkpoints or the globs were changed",
-        _REPAIR,
+        "changes may have been skipped, because checkpoints were missing, or because the stream or "
+        "the globs were changed",
+        "run `mnc snapshot` for the affected collections, or `mnc dismiss` to accept the loss; a "
+        "loss that names no collection ends only with `mnc dismiss --discovery`",
         _LOSSES,
     )
     DISCOVERY_SKIPPED = _Definition(

@@ -30,6 +30,7 @@ def discover(selection, known, *, oplog, store, stream=None, **parts):
         "observer": DiscoveryTelemetry(selection.database, Metrics()),
         "markers": _no_markers,
         "other_markers": _no_markers,
+        "uncertain_starts": _FirstStart(),
     }
     return DatabaseDiscovery(
         initial=known,
@@ -65,6 +66,16 @@ class FakeDiscoverySource:
         stream.passes = lambda name: stream.shows_end(name) and self._namespace(name) not in known
         stream.shows_end = lambda name: self._wants(self._namespace(name))
         return stream
+
+
+class _FirstStart:
+    """The `UncertainStarts` of a connector that has never run."""
+
+    async def check_checkpoints(self):
+        pass
+
+    async def lost_search(self, *_):
+        return None
 
 
 async def _has_no_bucket(*_):

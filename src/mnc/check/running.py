@@ -29,7 +29,7 @@ async def loss_findings(mongo: MongoConnection, settings: Settings) -> Sequence[
         affected[loss.kind].append(loss.problem.subject)
     return [
         Check("MongoDB", "losses").warning(
-            f"{format_names(sorted(names))}: {kind.cause}", kind=kind
+            f"{format_names(sorted({*names}))}: {kind.cause}", kind=kind
         )
         for kind, names in affected.items()
     ]

@@ -20,7 +20,11 @@ from mnc.mongo.connection.client import MongoConnection
 @click.option(
     "--worker", metavar="NAME", help="Only dismiss the losses of this worker or consumer."
 )
-@click.option("--discovery", is_flag=True, help="Dismiss the gaps that discovery has skipped.")
+@click.option(
+    "--discovery",
+    is_flag=True,
+    help="Dismiss the losses of globs, which name a database or the whole deployment.",
+)
 @click.option("--all", "everything", is_flag=True, help="Dismiss all losses of this connector.")
 @click.option("--json", "as_json", is_flag=True, help="Print a line of JSON for each loss.")
 def dismiss(

@@ -224,10 +224,10 @@ class ReportMarkerElsewhere:
 
 @dataclass(frozen=True)
 class ReportUnknownRelease:
-    """The collection may have been released, and has no record of what was published up to then.
+    """The collection may have been published up to `release`, but its checkpoint doesn't say so.
 
-    If it was, the changes between the two tokens are skipped, or published again if `start` is the
-    earlier one. See `mnc.position.relocation.uncertainty`.
+    That follows a release, or the loss of the checkpoint. The changes between the two tokens are
+    skipped, or published again if `start` is the earlier one.
     """
 
     release: ResumeToken

@@ -71,11 +71,6 @@ class DiscoveryStore:
                 found.append(Search(database, connector_in(document), is_here, until))
         return found
 
-    async def releases_for(self, namespace: Namespace) -> Sequence[ReleaseRecord]:
-        """Return the release records, for any stream, that may concern a collection."""
-        documents = await self._discoveries_for(namespace)
-        return [record for it in documents if (record := own_documents.read_release(it))]
-
     async def _discoveries_for(self, namespace: Namespace) -> Sequence[CheckpointDocument]:
         streams = await self._collection.all_streams()
         keys = [

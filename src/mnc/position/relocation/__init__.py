@@ -39,13 +39,13 @@ collection has no marker. So a move of the checkpoints can go wrong in three way
 
 The streams show that such a move has happened, but not whether a collection was affected. An error
 would also stop the moves that lose nothing, so `uncertainty` reports the period in a warning.
-It also warns of two cases with unchanged checkpoints. Discovery inherits no position for a dropped
-collection that changes its stream before it is released. And a collection that is listed by name
-after its release, while its marker is still in the stream, begins now, like a forgotten one.
+It also warns of two cases with the same checkpoint collection. Discovery inherits no position for a
+dropped collection that changes its stream before it is released. And a collection that has a marker
+but no checkpoint begins now, whether it was released, forgotten, or added after a restored backup.
 
 Changes can also be skipped if a move is interrupted, reverted and repeated. The warning is then
-`position.found_elsewhere`. A collection that is first created during a move of the checkpoints, and
-is then listed by name, may get no warning: it looks like any collection that the settings add.
+`position.found_elsewhere`. `mnc.service.uncertain_starts` records the losses that one collection's
+records can't reveal. A *renamed* checkpoint collection keeps its id, so a rename is not a move.
 
 Pauses
 ------
@@ -102,8 +102,7 @@ same checkpoint collection, and the oplog still reaches back to second 20.
 The checkpoint and the marker for `old` stay paused. A checkpoint may lag behind its marker, so the
 last events in `old` may appear in `new` as well: the guarantee holds for each stream on its own.
 
-Add no further rules for inheritance. If another combination of changed settings goes wrong, stop
-the collection with an error that has a remedy.
+Add no further rules or warnings for a restart that changes several of these settings at once.
 
 | Module | Contents |
 | --- | --- |

@@ -22,7 +22,7 @@ from dataclasses import replace
 
 from mnc.model import ALL_DATABASES, Namespace, ResumeToken
 from mnc.position.inputs import Policy, Stored
-from mnc.position.model import Marker, SavedCheckpoint, StreamPosition
+from mnc.position.model import Marker, SavedCheckpoint
 from mnc.position.plan import ReportUnknownRelease
 from mnc.position.questions import Ask
 from mnc.position.release import ReleaseRecord
@@ -31,7 +31,6 @@ from mnc.position.relocation.records import (
     Elsewhere,
     OtherCheckpoint,
     ReleaseMarkers,
-    ReleaseRecords,
     is_own,
 )
 from mnc.position.relocation.searches import before_markers
@@ -59,6 +58,22 @@ def unsearched_since(
     latest = [latest_checkpoint(checkpoints, connector) for checkpoints in dropped]
     pending = [it.token for it in latest if it is not None and is_own(it, connector)]
     return min(pending if marked is None else [marked, *pending], default=None)
+
+
+def left_pending(
+    dropped: Iterable[Sequence[OtherCheckpoint]],
+    of_discovery: Sequence[OtherCheckpoint],
+    connector: str | None,
+) -> list[ResumeToken]:
+    """Return the positions of the `dropped` collections that the previous discovery didn't release.
+
+    Only that discovery's stream matters, because a release leaves earlier streams' checkpoints.
+    """
+    previous = latest_checkpoint(of_discovery, connector)
+    if previous is None or not is_own(previous, connector):
+        return []
+    latest = [latest_checkpoint(checkpoints, connector) for checkpoints in dropped]
+    return [it.token for it in latest if it is not None and it.stream == previous.stream]
 
 
 def unreleased_checkpoint(
@@ -96,24 +111,6 @@ def report_earlier_release(
         if it.connector in {None, policy.connector} and has_gap(it.position, first)
     ]
     return (ReportUnknownRelease(max(releases), first.token),) if releases else ()
-
-
-def report_own_release(
-    in_stream: StreamPosition | None, now: ResumeToken, policy: Policy, ask: Ask
-) -> tuple[ReportUnknownRelease, ...]:
-    """Return the report if a released collection begins `now`, because its marker is still there.
-
-    The settings list the collection by name, and it may have been recreated since its release.
-    If markers can't expire, as in a work queue, only the release record shows that release.
-    """
-    marker = None if in_stream is None else in_stream.marker
-    if marker is None or policy.takes_snapshots:
-        return ()
-    token = marker.position.token
-    was_released = marker.is_released or any(
-        it.may_have_released(policy.namespace, after=token) for it in ask(ReleaseRecords())
-    )
-    return (ReportUnknownRelease(token, now),) if was_released else ()
 
 
 def report_later_release(

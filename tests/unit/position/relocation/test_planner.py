@@ -46,7 +46,6 @@ from mnc.position.relocation.records import (
     OtherCheckpoints,
     OtherMarkers,
     ReleaseMarkers,
-    ReleaseRecords,
     Search,
     Searches,
 )
@@ -171,7 +170,7 @@ _NEW_OR_MOVED = {
 }
 
 _FORGOTTEN = {CheckpointsId(): ID, EventLoss(token(5)): None}
-_NOW_WITHOUT_RELEASE = {CurrentToken(): NOW, ReleaseRecords(): ()}
+_SKIPS_SINCE_5 = _creates(Position(token=NOW), ReportUnknownRelease(token(5), NOW))
 
 _MISSING_CHECKPOINTS = {
     "after all checkpoints were dropped, the marker applies": Row(
@@ -189,18 +188,13 @@ _MISSING_CHECKPOINTS = {
     ),
     "a deleted checkpoint forgets the collection and its pause": Row(
         Stored(stream_at(at(5), is_paused=True)),
-        _creates(Position(token=NOW)),
-        {**_FORGOTTEN, **_NOW_WITHOUT_RELEASE},
-    ),
-    "a forgotten collection gets no warning about a release from before its last change": Row(
-        Stored(stream_at(at(5))),
-        _creates(Position(token=NOW)),
-        {**_FORGOTTEN, CurrentToken(): NOW, ReleaseRecords(): [replace(_RELEASE, token=token(4))]},
+        _SKIPS_SINCE_5,
+        {**_FORGOTTEN, CurrentToken(): NOW},
     ),
     "a forgotten collection doesn't go back to a stream that it has left": Row(
         Stored(stream_at(at(5))),
-        _creates(Position(token=NOW)),
-        {**_others(_in("old", at(4))), **_FORGOTTEN, **_NOW_WITHOUT_RELEASE},
+        _SKIPS_SINCE_5,
+        {**_others(_in("old", at(4))), **_FORGOTTEN, CurrentToken(): NOW},
         _SAME_NAME,
     ),
     "a forgotten collection continues from a stream that it has been in since": Row(
@@ -211,8 +205,8 @@ _MISSING_CHECKPOINTS = {
     ),
     "a forgotten collection doesn't continue from another connector's stream": Row(
         Stored(stream_at(at(5))),
-        _creates(Position(token=NOW)),
-        {**_others(_in("reports", at(6), connector="other")), **_FORGOTTEN, **_NOW_WITHOUT_RELEASE},
+        _SKIPS_SINCE_5,
+        {**_others(_in("reports", at(6), connector="other")), **_FORGOTTEN, CurrentToken(): NOW},
         _SAME_NAME,
     ),
     "a restored MongoDB doesn't forget the collection": Row(
