@@ -13,7 +13,18 @@ from tests.support.servers import OLD_SERVERS
 from mnc.embedded.programs import RELEASES
 
 _ROOT = Path(__file__).parents[2]
-_LOCKS = ["serve", "otel", "sink", "build", "release", "site", "embedded", "dev", "bench"]
+_LOCKS = [
+    "serve",
+    "otel",
+    "sink",
+    "build",
+    "release",
+    "site",
+    "embedded",
+    "dev",
+    "bench",
+    "opensearch",
+]
 _FUZZ_LOCK = "fuzz"  # its pins depend on the version of Python
 _NATS_LOCKS = [f"nats-server-{version}" for version in OLD_SERVERS]
 
@@ -46,6 +57,7 @@ def _required(lock):
         "embedded": embedded,
         "dev": dev,
         "bench": [*embedded, *groups["bench"]],
+        "opensearch": groups["opensearch"],
     }[lock]
 
 

@@ -31,6 +31,16 @@ def install_meilisearch():
     return folder / "bin" / "meilisearch"
 
 
+def install_opensearch():
+    """Return the folder with OpenSearch and its Java, and install them the first time.
+
+    Only the soak test needs them, so `.ci/tools` leaves them out.
+    """
+    folder = FOLDER.with_name("opensearch")
+    install_packages(["opensearch=3.5"], folder, title="OpenSearch and Java (350 MB)")
+    return folder
+
+
 if __name__ == "__main__":
     install_packages(PACKAGES, FOLDER, title="programs for tests (390 MB)")
     put_on_path()
