@@ -3,16 +3,18 @@
 import json
 import subprocess
 import sys
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
 from pathlib import Path
 
 import psycopg
 import pytest
 from bson import Binary, Code, DBRef, Decimal128, Int64, MaxKey, MinKey, ObjectId, Regex, Timestamp
+from bson.json_util import dumps
 from tests.support.consumers import install_example
 from tests.support.jetstream import ask_jetstream
 from tests.support.postgres import running_postgres
+from tests.support.sinks import OPERATIONS
 from tests.support.waiting import wait_until
 
 from mnc.encode.bson_json import to_plain_json
@@ -29,6 +31,13 @@ IDS = [
 """An `_id` of each kind."""
 
 _IN_PYTHON = Path(__file__).parents[3] / "examples" / "python"
+
+_BUCKET_SECTION = """[[collections]]
+match = "users"
+nats_kv_bucket = "{collection}"
+nats_payload = "document"
+mongo_snapshot = "when_needed"
+"""
 
 _ONCE = """create function again() returns trigger language plpgsql as 'begin raise ''again''; end';
 create trigger once before update on people for each row when (new.seq between 1 and old.seq)
@@ -108,6 +117,41 @@ def test_the_key_value_example_keeps_a_json_file_equal_to_the_collection(
         wait_until(equals, timeout_s=60, what="a copy of the new collection")
         users.delete_many({})
         wait_until(equals, timeout_s=60, what="an empty copy")
+
+
+def test_the_bucket_and_postgres_examples_work_beside_the_default_payload(
+    deploy, start_own_nats, table, tmp_path
+):
+    """Only a bucket needs plain documents, so the handlers of other collections lose nothing."""
+    nats, config, copy = start_own_nats(), tmp_path / "mnc.toml", tmp_path / "users.json"
+    config.write_text(_BUCKET_SECTION)
+    deployment = deploy(
+        nats_server=nats,
+        make_stream=False,
+        NATS_STREAM_NAME="cs",
+        MNC_CONFIG=str(config),
+        MONGO_SNAPSHOT="when_needed",
+        MONGO_WATCH_OPERATIONS=OPERATIONS,
+    )
+    document = {"_id": 1, "owner": ObjectId(), "since": datetime(2026, 1, 2, tzinfo=UTC)}
+    for name in deployment.collections:
+        deployment.db[name].insert_one(document)
+    deployment.start_ready()
+    wait_until(lambda: "config" in ask_jetstream(nats.url, "STREAM.INFO.KV_users"), what="a bucket")
+
+    def rows():
+        with suppress(psycopg.errors.UndefinedTable):
+            return table.execute("select document from movies").fetchall()
+
+    with running(
+        [sys.executable, _IN_PYTHON / "copy_table.py"], nats.url, table.info.dsn, "movies"
+    ):
+        assert wait_until(rows, timeout_s=60, what="a row") == [(json.loads(dumps(document)),)]
+    with running([sys.executable, _IN_PYTHON / "copy_users.py"], nats.url, copy):
+        copied = wait_until(
+            lambda: copy.exists() and json.loads(copy.read_text()), timeout_s=60, what="a copy"
+        )
+    assert copied == {"1": json.loads(to_plain_json(deployment.db["users"].find_one()))}
 
 
 def test_the_postgres_example_keeps_a_table_equal_to_the_collection(

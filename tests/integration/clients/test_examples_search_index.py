@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import subprocess
 import sys
 import threading
@@ -12,7 +13,7 @@ from pathlib import Path
 
 import httpx
 import pytest
-from bson import ObjectId
+from bson import ObjectId, json_util
 from tests.conformance.harness import nats_config
 from tests.support.consumers import copy_clients, require_current_node, run_tool
 from tests.support.jetstream import ask_jetstream, publish_message
@@ -24,13 +25,10 @@ from mnc.embedded.servers import ServerProcess, free_port
 from mnc.encode.bson_json import to_plain_json
 
 _API_KEY = "a-key-for-this-test-only"
-_SETTINGS = {
-    "NATS_STREAM_NAME": "cs",
-    "NATS_PAYLOAD": "document",
-    "MONGO_SNAPSHOT": "when_needed",
-    "MONGO_WATCH_OPERATIONS": "insert,update,replace,delete,drop,rename,dropDatabase,"
-    "snapshotBegin,snapshotEnd",
-}
+_GUIDE = (Path(__file__).parents[3] / "docs" / "sinks.md").read_text()
+_EXPORTS = " ".join(re.findall("^export (.*)", _GUIDE, re.MULTILINE)).split()
+_SETTINGS = {"NATS_STREAM_NAME": "cs", **dict(each.split("=") for each in _EXPORTS)}
+_PLAIN = _SETTINGS | {"NATS_PAYLOAD": "document"}
 
 
 @pytest.fixture(scope="module")
@@ -108,14 +106,15 @@ def _running(example, *urls, log):
         process.wait()
 
 
-def test_the_example_compiles_with_generated_types(example, monkeypatch):
+@pytest.mark.parametrize("settings", [_SETTINGS, _PLAIN], ids=["default", "plain"])
+def test_the_example_compiles_with_generated_types(settings, example, monkeypatch):
     """The TypeScript example that fills a search index passes type checking.
 
-    Its committed `users.d.ts` must equal the event types that `mnc config --events` generates.
+    Its committed `users.d.ts` must equal the document type that `mnc config --events` generates.
     """
     committed = (example / "users.d.ts").read_text()
     required = {"MONGO_URI": "mongodb://127.0.0.1/shop", "MONGO_WATCH_COLLECTIONS": "users"}
-    for name, value in (required | _SETTINGS).items():
+    for name, value in (required | settings).items():
         monkeypatch.setenv(name, value)
     monkeypatch.setenv("PATH", str(Path(sys.executable).parent), prepend=os.pathsep)
     run_tool("npm", "run", "types", cwd=example)
@@ -123,15 +122,20 @@ def test_the_example_compiles_with_generated_types(example, monkeypatch):
     run_tool("npm", "run", "check", cwd=example)
 
 
+@pytest.mark.parametrize(
+    ("settings", "to_json"),
+    [(_SETTINGS, json_util.dumps), (_PLAIN, to_plain_json)],
+    ids=["default", "plain"],
+)
 def test_the_example_keeps_the_search_index_equal_to_the_collection(
-    example, meilisearch, deploy, start_own_nats, tmp_path
+    *, settings, to_json, example, meilisearch, deploy, start_own_nats, tmp_path
 ):
     """The index recovers from kills of the example and of Meilisearch, and from lost changes.
 
     The test also covers a snapshot, a dropped collection and a deleted index.
     """
     nats = start_own_nats(extra_config=nats_config())
-    deployment = deploy(nats_server=nats, collections=["users"], make_stream=False, **_SETTINGS)
+    deployment = deploy(nats_server=nats, collections=["users"], make_stream=False, **settings)
     users = deployment.db["users"]
     ids = (*range(20), "42", "ann@example.com", "", "x" * 200, 2.5, ObjectId(), {"tenant": 1})
     users.insert_many({"_id": each, "name": "Ann", "n": 0, "_vectors": "text"} for each in ids)
@@ -141,7 +145,7 @@ def test_the_example_keeps_the_search_index_equal_to_the_collection(
 
     def equals():
         indexed = [entry["document"] for entry in meilisearch.documents("users")]
-        stored = [json.loads(to_plain_json(document)) for document in users.find()]
+        stored = [json.loads(to_json(document)) for document in users.find()]
         return sorted(indexed, key=json.dumps) == sorted(stored, key=json.dumps)
 
     def snapshot():
