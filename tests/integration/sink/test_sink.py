@@ -338,7 +338,7 @@ def _interrupt(users, postgres, kill):
     def write():
         users.update_many({"_id": {"$lt": 1500}}, {"$inc": {"n": 1}})
         users.delete_one({"_id": {"$gt": 2000}})
-        users.insert_one({})
+        users.insert_one({"_id": str(ObjectId())})
 
     last_seq = partial(postgres.query, "select max(seq) from sink.users")
     before = last_seq()
