@@ -45,6 +45,19 @@ def test_a_statement_that_waits_for_a_lock_is_not_mistaken_for_a_dead_connection
     asyncio.run(wait_for_lock())
 
 
+def test_a_statement_that_computes_is_not_mistaken_for_a_dead_connection(postgres):
+    """Unlike a lock or `pg_sleep`, using the CPU shows no wait event in `pg_stat_activity`."""
+    busy = """do $$ begin
+        while clock_timestamp() < statement_timestamp() + interval '2.5 s' loop end loop;
+    end $$"""
+
+    async def compute():
+        async with await connect(postgres.tenant_url(), _WRITER) as connection:
+            await connection.execute(busy)
+
+    asyncio.run(compute())
+
+
 def test_a_slow_statement_finishes_behind_a_pooler_in_transaction_mode(postgres):
     """Behind PgBouncer, the Postgres sink must not take a slow reply for a dead connection."""
     with postgres.pooler("pool_mode = transaction") as url:
