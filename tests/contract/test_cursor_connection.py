@@ -14,11 +14,9 @@ from pymongo import MongoClient
 from pymongo.errors import (
     AutoReconnect,
     InvalidOperation,
-    NetworkTimeout,
     OperationFailure,
     PyMongoError,
 )
-from pymongo.pool_options import PoolOptions
 from tests.support.servers import failing
 from tests.support.waiting import wait_until
 
@@ -289,12 +287,6 @@ def test_a_malformed_reply_raises_an_error_and_closes_the_connection(reading, da
     with _answering(reading, lambda it: [damage(it)]), pytest.raises(PyMongoError):
         reading.cursor.get_more(9)
     assert lease.connection.closed
-
-
-def test_the_socket_timeout_interrupts_a_waiting_getmore(reading):
-    """Behind a load balancer, only this timeout detects a mongos that has stopped responding."""
-    with patch.object(PoolOptions, "socket_timeout", 0.1), pytest.raises(NetworkTimeout):
-        wait_until(lambda: not reading.cursor.get_more(9, await_ms=20_000), what="the timeout")
 
 
 def test_pymongo_can_cancel_a_waiting_getmore(reading):

@@ -7,7 +7,7 @@ import pymongo
 import pytest
 import trio
 from pymongo import MongoClient
-from pymongo.errors import NetworkTimeout
+from pymongo.errors import NetworkTimeout, PyMongoError
 from tests.injection.faults import Heal, Refuse, Throttle
 from tests.injection.gateway import Gateway, MongoKinds
 from tests.injection.proxy import mongo_uri, threaded
@@ -28,6 +28,7 @@ _NO_HEARTBEATS = "&heartbeatFrequencyMS=600000"
 @pytest.fixture(autouse=True)
 def _short_silence(monkeypatch):
     monkeypatch.setattr(liveness, "_SILENCE_S", 0.6)
+    liveness._PATIENCE.clear()
 
 
 @pytest.fixture
@@ -94,6 +95,42 @@ def test_the_timeout_grows_with_each_retry_if_current_op_is_unavailable(connect,
             refusing = failing(client, "aggregate", code=8000, app=connection.database.name)
             with refusing, pytest.raises(NetworkTimeout):
                 cursor.get_more(1)
+
+
+@contextmanager
+def _overloaded(client, app, *, delay_ms):
+    data = {"failCommands": ["find", "aggregate"], "appName": app}
+    data |= {"blockConnection": True, "blockTimeMS": delay_ms}
+    client.admin.command("configureFailPoint", "failCommand", mode="alwaysOn", data=data)
+    try:
+        yield
+    finally:
+        client.admin.command("configureFailPoint", "failCommand", mode="off")
+
+
+def test_a_reply_is_read_while_the_question_about_its_command_is_unanswered(
+    connect, gateway, monkeypatch
+):
+    """An overloaded MongoDB is as slow to answer `$currentOp` as any other command."""
+    with _open_cursor(connect(gateway.port)) as cursor:
+        monkeypatch.setattr(liveness, "_SILENCE_S", 0.1)
+        gateway.forget_next(lambda kind: "$currentOp" in kind)
+        assert not cursor.get_more(1, await_ms=2000).events
+
+
+async def test_a_short_call_eventually_succeeds_on_an_overloaded_server(
+    connect, mongod, mongo_client, database, monkeypatch
+):
+    """Otherwise no collection could start, and no checkpoint could be saved."""
+    monkeypatch.setattr("mnc.mongo.connection.client._SHORT_CALL_S", 0.2)
+    connection = connect(mongod.port)
+    connection.database.users.insert_one({})
+    found = None
+    with _overloaded(mongo_client, database, delay_ms=300):
+        for _ in range(12):
+            with suppress(PyMongoError):
+                found = found or await connection.run(connection.database.users.find_one)
+    assert found
 
 
 def test_large_documents_do_not_time_out_on_a_slow_link(connect, mongod):

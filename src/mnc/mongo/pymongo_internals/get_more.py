@@ -8,7 +8,6 @@ time, and a small reply is read with a single `recv`. pymongo's `receive_message
 calls, each of which hands over the GIL, and would add 3 % to the CPU of such an event.
 """
 
-import time
 from collections.abc import Mapping
 from struct import Struct
 from typing import Final
@@ -88,16 +87,14 @@ class GetMore:
 
     def _body(self, connection: Connection, message: bytes) -> memoryview:
         """Read the rest of a message, and return what follows its header, uncompressed."""
-        timeout_s = connection.opts.socket_timeout
-        deadline = None if timeout_s is None else time.monotonic() + timeout_s
+        # No deadline, because the link may be slow. The connection notices if the data stops.
         if len(message) < _HEADER.size:
-            message += receive_data(connection, _HEADER.size - len(message), deadline)
+            message += receive_data(connection, _HEADER.size - len(message), None)
         length, _, answered_id, operation = _HEADER.unpack_from(message)
         max_bytes = connection.max_message_size
         if answered_id != self._request_id or not len(message) <= length <= max_bytes:
             raise ProtocolError("the answer to getMore has a wrong id or length")
         if len(message) < length:
-            # No deadline, because the link may be slow. The connection notices if the data stops.
             message += receive_data(connection, length - len(message), None)
         body = memoryview(message)[_HEADER.size :]
         if operation == _OP_COMPRESSED:

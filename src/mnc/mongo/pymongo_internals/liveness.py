@@ -8,7 +8,14 @@ for `_SILENCE_S` without receiving a byte, it asks the same server on a new conn
 | --- | --- |
 | is running the command | keeps waiting |
 | isn't | waits once more, for a reply that is on its way, and then gives up |
-| can't say, as when a proxy rejects `$currentOp` | gives up at a deadline that doubles each time |
+| can't say, as when a proxy rejects `$currentOp` | gives up after twice `_SILENCE_S` |
+| accepts the login, but is slow to answer | waits `_ANSWER_S` for the answer |
+
+Another thread asks, so a reply that arrives meanwhile is read at once. A request may take any time
+while it is being sent, and then up to `_UPLOAD_S` to leave the buffers of a proxy.
+
+Together, these limits end a dead connection within a minute. If the connection may only have been
+slow, they double for the next attempt.
 
 This applies to every pooled connection, in addition to a call's own deadline. It needs pymongo's
 private `Pool`: the public listeners can neither see a reply arrive, nor end a single connection.
@@ -16,10 +23,13 @@ private `Pool`: the public listeners can neither see a reply arrive, nor end a s
 
 import socket
 import time
+from collections import defaultdict
 from collections.abc import Callable
+from concurrent.futures import Future
+from contextlib import suppress
 from functools import partial
-from math import inf
-from typing import Any, Final
+from threading import Thread
+from typing import Any, Final, NoReturn
 
 import pymongo
 import structlog
@@ -27,53 +37,63 @@ from pymongo.errors import NetworkTimeout
 from pymongo.read_preferences import ReadPreference
 from pymongo.synchronous.pool import Connection, Pool
 
+from mnc.mongo.pymongo_internals.patience import Patience
+
 _SILENCE_S: Final = 10.0
 """Longer than an idle change stream waits for an event, so that it causes no questions."""
 
 _LOGIN_S: Final = 15.0
 """The time for a handshake and a login, in addition to connectTimeoutMS."""
 
-_MIN_BYTES_PER_S: Final = 16_000
-"""The slowest link that is assumed for a request, whose progress a proxy would hide."""
+_ANSWER_S: Final = 40.0
+"""The time for the question whether a command is running, including its login."""
 
-_NEXT_ATTEMPT_S: Final = 120.0
-"""A silence that begins this soon after a missed deadline may be that of the repeated command."""
+_MIN_BYTES_PER_S: Final = 16_000
+_UPLOAD_S: Final = 25.0
+"""The slowest link that is assumed for a request whose progress a proxy hides, and the limit."""
+
+_PART_BYTES: Final = 128 * 1024
+"""A larger request is sent in parts, each of which is a sign of life."""
+
+_PATIENCE: Final = defaultdict[object, Patience](Patience)
+"""By the server's address, because behind a load balancer each new cursor has a new pool."""
+
+_Answer = Future[bool | None]
+"""Whether the server is running a connection's command; None if it can't say."""
 
 
 class WatchedPool(Pool):
     """The connections to one server. Calls on a dead connection raise NetworkTimeout."""
 
-    _missed_s = 0.0
-    """The last deadline that was missed while the server couldn't say what it was doing."""
-    _missed_at_s = -inf
-
     def connect(self, handler: Any = None) -> Connection:
         """Return a new connection that has logged in."""
         if self.is_sdam:  # a monitor's heartbeats have a deadline
             return super().connect(handler)
-        with pymongo.timeout(_LOGIN_S + (self.opts.connect_timeout or 0)):
+        usual_s = _LOGIN_S + (self.opts.connect_timeout or 0)
+        with (
+            _PATIENCE[self.address].attempt(usual_s) as limit_s,
+            pymongo.timeout(min(limit_s, 3 * usual_s)),  # nothing else ends a dead login
+        ):
             connection = super().connect(handler)
-        connection.set_conn_timeout(self.opts.socket_timeout)
-        ask = partial(self._is_running, connection.server_connection_id, connection.service_id)
+        connection.set_conn_timeout(None)
+        ask = partial(self._ask, connection.server_connection_id, connection.service_id)
         connection.conn.conn = _WatchedSocket(connection.conn.conn, self, ask)
         return connection
 
-    def has_missed_deadline(self, since_s: float) -> bool:
-        """Return whether to end an unexplained silence; if so, the next one gets twice the time."""
-        is_repeated = since_s < self._missed_at_s + _NEXT_ATTEMPT_S
-        limit_s = 2 * (self._missed_s if is_repeated else _SILENCE_S)
-        if since_s < self._missed_at_s:  # a gateway forgets many connections at once
-            return time.monotonic() - since_s >= self._missed_s
-        if time.monotonic() - since_s < limit_s:
-            return False
-        self._missed_s, self._missed_at_s = limit_s, time.monotonic()
-        return True
+    def _ask(self, connection_id: int | None, service_id: object, factor: int) -> _Answer:
+        """Begin to ask about a connection, with `factor` times the usual time limits."""
+        answer = _Answer()
+        ask = partial(self._is_running, connection_id, service_id, factor)
+        Thread(target=lambda: answer.set_result(ask()), name="mongo liveness", daemon=True).start()
+        return answer
 
-    def _is_running(self, connection_id: int | None, service_id: object) -> bool | None:
-        """Return whether the server is running a connection's command; None if it can't say."""
+    def _is_running(
+        self, connection_id: int | None, service_id: object, factor: int
+    ) -> bool | None:
         try:
-            with pymongo.timeout(_LOGIN_S):
-                other = super().connect()  # an idle connection may be dead too
+            with pymongo.timeout(factor * _ANSWER_S):
+                with pymongo.timeout(factor * _LOGIN_S):
+                    other = super().connect()  # an idle connection may be dead too
                 try:
                     ids = [connection_id, other.server_connection_id]
                     running = _running_among(ids, other)
@@ -104,57 +124,105 @@ def _running_among(ids: list[int | None], connection: Connection) -> set[int]:
     return {it["connectionId"] for it in reply["cursor"]["firstBatch"]}
 
 
+class _Silence:
+    """One wait for the next byte of a reply, judged by the table at the top of this module."""
+
+    def __init__(
+        self, ask: Callable[[int], _Answer], patience: Patience, *, request_bytes: int
+    ) -> None:
+        """`request_bytes` is the size of the request, or 0 if it is known to have arrived."""
+        self._ask, self._patience, self._factor = ask, patience, patience.factor
+        self._since_s = time.monotonic()
+        """The time of the last sign of life."""
+        self._upload_s = _upload_s(request_bytes)
+        self._ask_at_s = self._since_s + _SILENCE_S
+        self._is_upload_over = False
+        """Whether the request had used up its time for the upload at the last question."""
+        self._answer: _Answer | None = None
+        self._is_idle = False
+        """Whether the server has said that it isn't running the command."""
+
+    def is_dead(self) -> bool:
+        """Return whether to give up. Call it after each read that got nothing. Never blocks."""
+        now_s = time.monotonic()
+        arrived_by_s = self._since_s + self._factor * self._upload_s
+        if self._answer is None:
+            if now_s < self._ask_at_s:
+                return False
+            if self._is_idle:
+                if self._upload_s > _SILENCE_S / 2:  # the request may still be on its way
+                    self._patience.note_missed(self._factor)
+                return True
+            self._answer, self._is_upload_over = self._ask(self._factor), now_s >= arrived_by_s
+        if not self._answer.done():
+            return False
+        is_running, self._answer, self._ask_at_s = self._answer.result(), None, now_s + _SILENCE_S
+        self._is_idle = is_running is False and self._is_upload_over
+        if is_running:
+            self._since_s, self._upload_s = now_s, 0.0
+        elif is_running is None and now_s >= arrived_by_s + 2 * self._factor * _SILENCE_S:
+            self._patience.note_missed(self._factor)
+            return True
+        return False
+
+    def end(self) -> None:
+        """Note that data has arrived."""
+        if time.monotonic() - self._since_s > 2 * _SILENCE_S:
+            self._patience.keep(self._factor)
+
+
+def _upload_s(size_bytes: int) -> float:
+    return min(size_bytes / _MIN_BYTES_PER_S, _UPLOAD_S)
+
+
 class _WatchedSocket:
     """A socket that times its silences. While pymongo waits, it reads twice a second."""
 
-    def __init__(
-        self, wrapped: socket.socket, pool: WatchedPool, is_running: Callable[[], bool | None]
-    ) -> None:
-        self._socket, self._pool, self._is_running = wrapped, pool, is_running
+    def __init__(self, wrapped: socket.socket, pool: Pool, ask: Callable[[int], _Answer]) -> None:
+        self._socket, self._pool, self._ask = wrapped, pool, ask
+        self._patience = _PATIENCE[pool.address]
         self.recv = wrapped.recv  # called for each event, and `__getattr__` is slow
         self._request_bytes = 0
-        self._since_s: float | None = None
-        """The last sign of life in the current silence; None if there is no silence."""
-        self._due_at_s = inf
-        self._was_idle = False
-        """Whether the server has said in this silence that it isn't running the command."""
+        self._silence: _Silence | None = None
+        # Otherwise the kernel accepts megabytes at once, and hides their progress as a proxy does.
+        with suppress(AttributeError, OSError):
+            wrapped.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, _PART_BYTES)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._socket, name)
 
     def sendall(self, request: bytes) -> None:
-        self._request_bytes, self._since_s = len(request), None
+        self._request_bytes, self._silence = len(request), None
         if self._socket.gettimeout() is not None:
             self._socket.sendall(request)
             return
-        self._socket.settimeout(2 * _SILENCE_S + len(request) / _MIN_BYTES_PER_S)
-        self._socket.sendall(request)  # pymongo closes the socket after an error
-        self._socket.settimeout(None)
+        factor = self._patience.factor
+        self._socket.settimeout(factor * (2 * _SILENCE_S + _upload_s(len(request))))
+        try:
+            for begin in range(0, len(request), _PART_BYTES):
+                self._socket.sendall(request[begin : begin + _PART_BYTES])
+        except TimeoutError:
+            self._patience.note_missed(factor)
+            self._give_up()
+        self._socket.settimeout(None)  # pymongo closes the socket after an error
 
     def recv_into(self, buffer: memoryview) -> int:
         try:
             count = self._socket.recv_into(buffer)
         except TimeoutError:
-            if not self._is_dead():
-                raise
-            host, port = self._pool.address
-            structlog.get_logger().warning("mongo.connection_replaced", server=f"{host}:{port}")
-            self._pool.reset_without_pause()  # closes the idle connections, and interrupts no call
-            raise NetworkTimeout("the connection to MongoDB has stopped responding") from None
-        self._request_bytes, self._since_s = 0, None
+            self._silence = self._silence or _Silence(
+                self._ask, self._patience, request_bytes=self._request_bytes
+            )
+            if self._silence.is_dead():
+                self._give_up()
+            raise
+        if self._silence is not None:
+            self._silence.end()
+        self._request_bytes, self._silence = 0, None
         return count
 
-    def _is_dead(self) -> bool:
-        now_s = time.monotonic()
-        if self._since_s is None:
-            self._since_s = now_s + self._request_bytes / _MIN_BYTES_PER_S
-            self._due_at_s, self._was_idle = self._since_s + _SILENCE_S, False
-        if now_s < self._due_at_s:
-            return False
-        if self._was_idle:
-            return True
-        is_running = self._is_running()
-        self._due_at_s, self._was_idle = time.monotonic() + _SILENCE_S, is_running is False
-        if is_running:
-            self._since_s = time.monotonic()
-        return is_running is None and self._pool.has_missed_deadline(self._since_s)
+    def _give_up(self) -> NoReturn:
+        host, port = self._pool.address
+        structlog.get_logger().warning("mongo.connection_replaced", server=f"{host}:{port}")
+        self._pool.reset_without_pause()  # closes the idle connections, and interrupts no call
+        raise NetworkTimeout("the connection to MongoDB has stopped responding") from None

@@ -23,7 +23,6 @@ from enum import Enum, auto
 from typing import Final, NamedTuple, TypeAlias
 
 import bson
-import pymongo
 from bson.binary import UUID_SUBTYPE
 from bson.raw_bson import RawBSONDocument
 from bson.timestamp import Timestamp
@@ -66,9 +65,6 @@ _MAX_KNOWN_COLLECTIONS: Final = 20_000
 
 _EXPLAIN_S: Final = 1.0
 """How long one lookup may spend on `explain`, which takes a round trip for each new collection."""
-
-_TIMEOUT_S: Final = 60
-"""The deadline of a command. A lookup uses the index of `_id`, but the disk may be busy."""
 
 
 class Target(NamedTuple):
@@ -215,7 +211,7 @@ class DocumentLookup:
 
     @contextmanager
     def _calling(self, database: str) -> Iterator[Database[Document]]:
-        with pymongo.timeout(_TIMEOUT_S), self._connection.explaining():
+        with self._connection.explaining():
             yield self._connection.client[database]
 
 

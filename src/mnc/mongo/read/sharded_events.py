@@ -29,7 +29,6 @@ from dataclasses import replace
 from typing import Any, Final
 
 import bson
-import pymongo
 from bson.timestamp import Timestamp
 from pymongo.database import Database
 from pymongo.errors import OperationFailure, PyMongoError
@@ -247,8 +246,7 @@ class ShardedEvents:
 
     @contextmanager
     def _calling(self, database: str) -> Iterator[Database[Document]]:
-        # These commands are cheap, but the server may be busy.
-        with pymongo.timeout(seconds=60), self._connection.explaining():
+        with self._connection.explaining():
             yield self._connection.client[database]
 
 

@@ -47,6 +47,10 @@ _SECOND: Final = 2**32
 
 _AWAIT_MS: Final = 50
 
+_MAX_EMPTY_REPLIES: Final = 30_000 // _AWAIT_MS
+"""How long to wait for a quiet shard, which by default writes every ten seconds. A limit in seconds
+would never be met if each reply is slow."""
+
 _Read = Callable[[int], CursorReply | OperationFailure]
 
 
@@ -78,11 +82,10 @@ def read_around_failure(
 
     def read(stages: Sequence[Stage], until: int) -> CursorReply | OperationFailure:
         """Return the first events of a pipeline that ends at `until`, or an event's error."""
-        deadline = time.monotonic() + 30  # by default, a quiet shard writes every ten seconds
         with closing(make_cursor()) as cursor:
             try:
                 cursor.open(stages)
-                while time.monotonic() < deadline:
+                for _ in range(_MAX_EMPTY_REPLIES):
                     reply = cursor.get_more(batch_size, await_ms=_AWAIT_MS)
                     if events := list(reply.events):
                         return replace(reply, events=events, token=events[-1]["_id"])
