@@ -3,7 +3,9 @@
 import base64
 import json
 import random
+from contextlib import suppress
 from datetime import datetime
+from unittest.mock import patch
 from uuid import uuid4
 
 import bson
@@ -17,15 +19,17 @@ from pymongo.collation import Collation
 from tests.contract.sources import FakeSourceHarness
 from tests.fakes.documents import FakeDocuments
 from tests.support.reads import note_operations, noted_operations
+from tests.support.servers import failing
 from tests.support.sharded_cluster import ShardedCluster
 from tests.unit.encode.bson_values import raw_int, raw_old_binary, raw_string
 
-from mnc.config import NO_PIPELINE
+from mnc.config import NO_PIPELINE, NO_QUERY
 from mnc.encode.defects import Defect, find_defects
 from mnc.errors import PipelineRefusedError, SourceRefusedError, SourceUnavailableError
 from mnc.model import ClusterTime, Namespace
 from mnc.mongo.connection.client import MongoConnection
 from mnc.mongo.read.documents import MongoDocuments
+from mnc.mongo.read.scan import Scan
 
 _EVERY_TYPE = (
     *(None, True, False, 0, 1, 2.5, -7, float("nan"), float("inf"), float("-inf")),
@@ -100,20 +104,20 @@ class _Users:
             after = chunk[-1].key
         return found
 
-    async def search_all(self, where, *, limit=9, since=None, **options):
-        """Return the documents that match, and how many searches it took."""
-        since = since or self.now()
-        search = self.source.search(self.namespace, where)
+    def scan(self, where="", *, pipeline=NO_PIPELINE, query=NO_QUERY):
+        filters = {"where": where, "pipeline": pipeline, "query": query}
+        return Scan(documents=self.source, namespace=self.namespace, **filters)
+
+    async def search_all(self, where, *, limit=9, since=None, ahead=2, until="", **filters):
+        """Return the matches, and the number of searches, each of which fills `ahead` chunks."""
+        scan, bounds = self.scan(where, **filters), {"since": since or self.now(), "until": until}
         found, after, is_last, searches = [], "", False, 0
         while not is_last:
-            part = await search.next(after, since=since, limit=limit)
-            assert len(part.keys) <= limit
-            after, is_last, keys = part.after, part.is_last, part.keys
-            searches += 1
-            while keys:
-                chunk = await self.read(since=since, limit=limit, keys=keys, **options)
-                found += chunk.documents
-                keys = chunk.rest_of(keys)
+            searches += scan.needs_search(after)
+            await scan.search(after, limit=ahead * limit, **bounds)
+            chunk, after, is_last = await scan.read(after, limit=limit, **bounds)
+            assert len({document.key for document in chunk.documents}) <= limit
+            found += chunk.documents
         return found, searches
 
 
@@ -178,12 +182,68 @@ async def test_a_slow_snapshot_query_is_split_into_smaller_searches(users, monke
     With a slow filter, a single search over all documents would time out on every attempt.
     """
     monkeypatch.setattr("mnc.mongo.read.documents._SEARCH_S", 0.6)
-    monkeypatch.setattr("mnc.mongo.read.documents._FIRST_WINDOW", 64)
+    monkeypatch.setattr("mnc.mongo.read.documents._FIRST_WINDOW", 4)
     users.collection.insert_many({"_id": number} for number in range(40))
     where = '{"$where": "sleep(30) || this._id % 10 == 0"}'
     found, searches = await users.search_all(where, limit=1000)
     assert _ids(found) == [0, 10, 20, 30]
     assert searches > 2
+
+
+@pytest.mark.parametrize(
+    ("where", "query"),
+    [("", '{"day": {"$gte": 98}}'), ('{"day": {"$gte": 98}}', '{"text": "x"}')],
+    ids=["MONGO_QUERY", "both"],
+)
+async def test_a_selective_snapshot_uses_the_index_of_its_query(users, mongod, where, query):
+    users.collection.insert_many({"_id": n, "day": n % 100, "text": "x"} for n in range(3000))
+    users.collection.create_index("day")
+    note_operations(mongod, users.namespace.database)
+    with patch("mnc.mongo.read.documents._SEARCH_S", 600):
+        found, searches = await users.search_all(where, query=query, ahead=100)
+    notes = noted_operations(mongod, users.namespace.database)
+    assert (_ids(found), searches) == ([n for n in range(3000) if n % 100 >= 98], 1)
+    assert sum(it.get("docsExamined", 0) for it in notes) < 600
+
+
+@pytest.mark.parametrize("options", [{}, _CLUSTERED], ids=["ordinary", "clustered"])
+async def test_a_search_in_windows_finds_each_id_of_any_type_once(users, mongo_client, options):
+    users.create(**options)
+    users.collection.insert_many({"_id": document_id} for document_id in _EVERY_TYPE)
+    *keys, _ = _keys(await users.read_all())
+    app = users.source._connection._app_name
+    with (
+        patch.multiple("mnc.mongo.read.documents", _FIRST_WINDOW=2, _MIN_WINDOW=2, _WINDOW_S=-60),
+        failing(mongo_client, "find", code=50, app=app, mode={"times": 1}),
+    ):
+        found, searches = await users.search_all("{}", until=keys[-1])
+    assert (_keys(found), searches > 10) == (keys, True)
+
+
+async def test_a_document_that_stops_matching_after_the_search_is_left_out(users):
+    users.collection.insert_many({"_id": n, "public": True} for n in range(3))
+    scan = users.scan(query='{"public": true}')
+    await scan.search("", since=users.now())
+    users.collection.update_one({"_id": 1}, {"$set": {"public": False}})
+    assert _ids((await scan.read("", since=users.now(), limit=9)).chunk.documents) == [0, 2]
+
+
+async def test_a_search_names_the_setting_whose_query_fails_at_a_document(users):
+    users.collection.insert_one({"n": "a-secret"})
+    with pytest.raises(PipelineRefusedError, match="MONGO_QUERY") as caught:
+        await users.search_all("", query='{"$expr": {"$toInt": "$n"}}')
+    assert "a-secret" not in str(caught.value)
+
+
+async def test_a_chunk_that_takes_mongodb_too_long_gets_more_time(users, monkeypatch):
+    """With a fixed limit, the snapshot would repeat the same query for ever."""
+    monkeypatch.setattr("mnc.mongo.read.documents._READ_S", 0.05)
+    users.collection.insert_many({"_id": n} for n in range(3))
+    chunk = None
+    for _ in range(14):
+        with suppress(SourceUnavailableError):
+            chunk = chunk or await users.read(query='{"$where": "sleep(40) || true"}')
+    assert _ids(chunk.documents) == [0, 1, 2]
 
 
 async def test_a_snapshot_pipeline_ignores_the_collation_of_the_collection(users):
@@ -460,8 +520,11 @@ async def test_a_snapshot_ends_when_a_view_or_time_series_replaces_its_collectio
     users.collection.insert_many({"_id": number} for number in range(5))
     until = await users.source.last_key(users.namespace, since=users.now())
     after = (await users.read(limit=2, until=until)).documents[-1].key
+    scan = users.scan("{}")
+    await scan.search("", since=users.now())
     users.collection.rename("former")
     users.create(**options)
+    assert _ids((await scan.read("", since=users.now(), limit=9)).chunk.documents) == []
     assert await users.read_all(start=after, until=until) == []
     assert await users.read_all(until=until, pipeline=_ANY) == []
     assert await users.search_all("{}") == ([], 1)

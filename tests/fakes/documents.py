@@ -29,6 +29,8 @@ class FakeDocuments:
         """The additional read time per document."""
         self.search_s = 0.01
         """How long a search takes."""
+        self.window = 10**9
+        """How many documents a search examines at a time."""
         self.left_out = set()
         """The ids that every pipeline or query filters out."""
         self.twins = set()
@@ -73,9 +75,15 @@ class FakeDocuments:
         await trio.sleep(0.001)
         return _key(max(self._source.documents[namespace.collection], default=0))
 
-    def search(self, namespace, where):
+    def search(self, namespace, where, *, query=NO_QUERY):
         """Start a search. Supports only `_id` with a number or `$in`, and `$or` of those."""
-        return _Search(self, namespace.collection, sorted(_numbers_in(json.loads(where))))
+        numbers = _numbers_in(json.loads(where)) if where else None
+
+        def matches(number):
+            is_left_out = query != NO_QUERY and number in self.left_out
+            return not is_left_out and (numbers is None or number in numbers)
+
+        return _Search(self, namespace.collection, matches)
 
     async def estimate(self, namespace, *, was_collection=False):
         await trio.sleep(0.001)
@@ -83,20 +91,24 @@ class FakeDocuments:
 
 
 class _Search:
-    """A search that returns all its matches after `search_s`."""
+    """A search that returns the matches of a window after `search_s`."""
 
-    def __init__(self, documents, collection, numbers):
+    def __init__(self, documents, collection, matches):
         self._documents = documents
         self._collection = collection
-        self._numbers = numbers
+        self._matches = matches
 
     async def next(self, after, *, since, limit, until=""):
-        assert limit >= len(self._numbers)
         assert since <= self._documents._source.now
+        present = sorted(self._documents._source.documents[self._collection])
+        following = [it for it in present if after < _key(it) <= (until or "~")]
+        window = following[: self._documents.window]
+        keys = [_key(it) for it in window if self._matches(it)]
         await trio.sleep(self._documents.search_s)
-        present = self._documents._source.documents[self._collection]
-        keys = [_key(number) for number in self._numbers if number in present]
-        return Found(keys=keys, after=_key(self._numbers[-1]), is_last=True)
+        if len(keys) >= limit:
+            return Found(keys=keys[:limit], after=keys[limit - 1], is_last=False)
+        end = _key(window[-1]) if window else after
+        return Found(keys=keys, after=end, is_last=window == following)
 
 
 def _numbers_in(query):

@@ -45,14 +45,14 @@ class Progress(NamedTuple):
     snapshot_at: StreamSeq = NO_MESSAGE
     """The sequence number of the last `snapshotBegin` event."""
     after: str = ""
-    """The last document that was read, as `mongo.documents.Document.key`."""
+    """The key up to which the collection was compared; see `mnc.mongo.read.documents`."""
     until: str = ""
     """The highest `_id` to read, encoded like `after`. Empty until it is known."""
     documents: int = 0
     is_read: bool = False
     """Whether the whole collection was read."""
     skipped: int = 0
-    """How many of `documents` the pipeline has dropped, or were deleted while being read."""
+    """How many of `documents` the filters leave out, or were deleted while being read."""
 
 
 class Stored(NamedTuple):

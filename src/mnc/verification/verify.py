@@ -67,6 +67,7 @@ from mnc.mongo.checkpoints.checkpoint_store import MongoCheckpointStore
 from mnc.mongo.read.change_source import MongoChangeSource
 from mnc.mongo.read.change_stream import StartAt
 from mnc.mongo.read.documents import Chunk, MongoDocuments
+from mnc.mongo.read.scan import Scan, Step
 from mnc.nats.connection.stream_api import StreamMessage
 from mnc.nats.markers.position_markers import LastPositions
 from mnc.nats.read.tail import MessageSource
@@ -226,47 +227,66 @@ class Verification:
 
     async def _read_collection(self, since: ClusterTime, *, has_expired: bool) -> None:
         """Compare each document with the stream's version, and record the suspects."""
+        if self.state.progress.is_read:
+            return
         if not self.state.progress.until:
             until = await self._with_retries(self.documents.last_key, self.namespace, since=since)
             self.state.record_comparison((), (), self.state.progress._replace(until=until))
         refresh_at = trio.current_time() + _REFRESH_S
-        async with _reading_ahead(self._chunks(since)) as chunks:
-            async for chunk in chunks:
+        steps = self._steps(
+            self.settings.mongo_pipeline,
+            since,
+            after=self.state.progress.after,
+            until=self.state.progress.until,
+        )
+        async with _reading_ahead(steps) as ahead:
+            async for step in ahead:
                 if trio.current_time() >= refresh_at:
                     await self._read_stream()
                     refresh_at = trio.current_time() + _REFRESH_S
-                compare = partial(self._compare, chunk, has_expired=has_expired)
-                await run_encoding(compare, size_bytes=chunk.size_bytes)
+                compare = partial(self._compare, step, has_expired=has_expired)
+                await run_encoding(compare, size_bytes=step.chunk.size_bytes)
                 self.report(f"compared {self.state.progress.documents} documents")
+        progress = self.state.progress._replace(is_read=True)
+        if self.settings.mongo_query != NO_QUERY:
+            # The result says how many documents the query leaves out, but those weren't read.
+            total = await self._with_retries(
+                self.documents.estimate, self.namespace, was_collection=True
+            )
+            if (unread := total - progress.documents) > 0:
+                progress = progress._replace(documents=total, skipped=progress.skipped + unread)
+        self.state.suspect_unmatched()
+        self.state.record_comparison((), (), progress)
 
-    async def _chunks(self, since: ClusterTime) -> AsyncGenerator[Chunk]:
-        """Yield the documents that weren't compared yet, and an empty chunk at the end."""
-        if self.state.progress.is_read:
-            return
-        until = self.state.progress.until
-        read = partial(
-            self.documents.read,
-            self.namespace,
-            since=since,
-            until=until,
+    async def _steps(
+        self,
+        pipeline: str,
+        since: ClusterTime,
+        *,
+        where: str = "",
+        after: str = "",
+        until: str = "",
+        limit: int = FIRST_BATCH_SIZE,
+    ) -> AsyncGenerator[Step]:
+        """Yield the documents that match MONGO_QUERY and `where`, at first `limit` at a time."""
+        scan = Scan(
+            documents=self.documents,
+            namespace=self.namespace,
+            pipeline=pipeline,
             query=self.settings.mongo_query,
+            where=where,
         )
-        after, limit = self.state.progress.after, FIRST_BATCH_SIZE
-        pipeline = self.settings.mongo_pipeline
-        while True:
-            chunk = await self._with_retries(read, after=after, limit=limit, pipeline=pipeline)
-            yield chunk
-            if not chunk.documents:
-                return
-            after = chunk.documents[-1].key
-            limit = next_batch_size(limit, events=len(chunk.documents), size_bytes=chunk.size_bytes)
+        is_last = False
+        while not is_last:
+            await self._with_retries(scan.search, after, since=since, until=until)
+            step = await self._with_retries(scan.read, after, since=since, limit=limit, until=until)
+            yield step
+            chunk, after, is_last = step
+            if documents := len(chunk.documents):
+                limit = next_batch_size(limit, events=documents, size_bytes=chunk.size_bytes)
 
-    def _compare(self, chunk: Chunk, *, has_expired: bool) -> None:
-        progress = self.state.progress
-        if not chunk.documents:
-            self.state.suspect_unmatched()
-            self.state.record_comparison((), (), progress._replace(is_read=True))
-            return
+    def _compare(self, step: Step, *, has_expired: bool) -> None:
+        progress, chunk = self.state.progress, step.chunk
         equal, others = self._match(_changes(chunk))
         found: dict[str, tuple[Content, ChangeEvent]] = {}
         for change in others:
@@ -281,7 +301,7 @@ class Verification:
                 expired.append(key)  # this may apply to most documents, so they aren't rechecked
             else:
                 suspects.append(Suspect(key, _as_extended_json(_id(change))))
-        after, documents = chunk.documents[-1].key, progress.documents + len(chunk.documents)
+        after, documents = step.after, progress.documents + len(chunk.documents)
         skipped = progress.skipped + sum(it.change is None for it in chunk.documents)
         progress = progress._replace(after=after, documents=documents, skipped=skipped)
         self.state.record_comparison(equal, suspects, progress, expired=expired)
@@ -385,34 +405,20 @@ class Verification:
         """
         contents: dict[str, Content] = {}
         not_found = {it.key: it.document_id or _id_in_subject(it.key) for it in suspects}
-        read = partial(
-            self.documents.read,
-            self.namespace,
-            after="",
-            since=since,
-            limit=_SUSPECTS_PER_QUERY,
-            query=self.settings.mongo_query,
-        )
         pipelines = [self.settings.mongo_pipeline]
         if self.settings.mongo_pipeline != NO_PIPELINE:
             pipelines.append(NO_PIPELINE)
         for pipeline in pipelines:
-            after, is_last = "", False
-            while not is_last and (ids := ",".join(filter(None, not_found.values()))):
-                search = self.documents.search(self.namespace, f'{{"_id":{{"$in":[{ids}]}}}}')
-                found = await self._with_retries(
-                    search.next, after, since=since, limit=_SUSPECTS_PER_QUERY
-                )
-                after, is_last, keys = found.after, found.is_last, found.keys
-                while keys:
-                    chunk = await self._with_retries(read, pipeline=pipeline, keys=keys)
-                    keys = chunk.rest_of(keys)
-                    for change in _changes(chunk):
-                        key, content = self._content(change)
-                        if pipeline != self.settings.mongo_pipeline:
-                            content = FILTERED
-                        contents[key] = _DUPLICATE_ID if key in contents else content
-                        not_found.pop(key, None)
+            if not (ids := ",".join(filter(None, not_found.values()))):
+                break
+            where = f'{{"_id":{{"$in":[{ids}]}}}}'
+            async for step in self._steps(pipeline, since, where=where, limit=_SUSPECTS_PER_QUERY):
+                for change in _changes(step.chunk):
+                    key, content = self._content(change)
+                    if pipeline != self.settings.mongo_pipeline:
+                        content = FILTERED
+                    contents[key] = _DUPLICATE_ID if key in contents else content
+                    not_found.pop(key, None)
         for key, document_id in not_found.items():
             contents[key] = GONE if document_id else _UNREADABLE
         return contents

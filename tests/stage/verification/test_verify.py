@@ -106,15 +106,17 @@ async def _never_released():
     return None
 
 
-async def _verify(cluster, state, *, twins=(), before_read=lambda: None):
+async def _verify(
+    cluster, state, *, twins=(), before_read=lambda: None, documents=None, settings=_SETTINGS
+):
     """Return what differs, by the documents' ids."""
-    documents = FakeDocuments(cluster)
+    documents = documents or FakeDocuments(cluster)
     documents.twins, documents.before_read = set(twins), before_read
     verification = Verification(
         reader=MessageReader(_SETTINGS, SubjectTemplate()),
         collection="users",
         namespace=NAMESPACE,
-        settings=_SETTINGS,
+        settings=settings,
         template=SubjectTemplate(),
         messages=cluster.messages,
         dead_letters=_Messages,
@@ -345,3 +347,20 @@ async def test_verify_times_out_on_a_stalled_change_stream(state, answers):
     cluster.open = open_stalled
     with trio.fail_after(70), pytest.raises(SourceUnavailableError, match="frozen shard"):
         await _verify(cluster, state)
+
+
+@virtual_time
+async def test_verify_reads_only_the_matches_of_a_query_and_resumes_its_search(state):
+    """Each run is interrupted after one window, and most windows have no match."""
+    cluster = _QuietCluster()
+    cluster.insert("users", 100)
+    documents = FakeDocuments(cluster)
+    documents.left_out, documents.window, documents.search_s = {*range(98)}, 20, 10
+    cluster.publish(lost={*range(1, 99)})
+    settings = load_settings({**_ENVIRON, "MONGO_QUERY": '{"a": 1}'}).for_collection(NAMESPACE)
+    for _ in range(5):
+        with trio.move_on_after(15):
+            await _verify(cluster, state, documents=documents, settings=settings)
+    assert (state.progress.documents, state.progress.skipped, len(documents.limits)) == (100, 98, 1)
+    differences = await _verify(cluster, state, documents=documents, settings=settings)
+    assert differences == {0: "extra", 98: "missing"}

@@ -17,7 +17,8 @@
 | `unreadable_events` | how to read such an event |
 | `oplog_window` | where the oplog begins |
 | `oplog_growth` | when an oplog that was never truncated will lose a position |
-| `documents` | a collection's documents in chunks, for a snapshot |
+| `scan` | the documents that a snapshot or `mnc verify` covers, step by step |
+| `documents` | the queries for a chunk of documents, and for the keys that match a query |
 | `document_lookup` | many documents by `_id` |
 | `paging` | all pages of a query's result |
 | `discovery` | the collections that the settings match or name |

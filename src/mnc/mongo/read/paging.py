@@ -7,6 +7,7 @@ the chunks of a snapshot read page by page, because they continue from a token o
 """
 
 from collections.abc import Mapping, Sequence
+from itertools import islice
 from typing import Any
 
 import bson
@@ -28,8 +29,9 @@ def read_all(
     *,
     member: ReadMember | Primary = ReadPreference.PRIMARY,
     max_bytes: int | None = None,
+    limit: int | None = None,
 ) -> Sequence[RawDocument]:
-    """Return all documents of a command such as `find` or `aggregate`, as raw BSON.
+    """Return all documents of a command such as `find` or `aggregate`, as raw BSON, up to `limit`.
 
     Raises ResultTooLargeError as soon as they exceed `max_bytes` together, and PyMongoError. The
     cursor is closed in any case.
@@ -43,7 +45,7 @@ def read_all(
             dict(command), read_preference=member, codec_options=RAW, session=session
         ) as cursor,
     ):
-        for document in cursor:
+        for document in islice(cursor, limit):
             size_bytes += len(document.raw)
             if max_bytes is not None and size_bytes > max_bytes:
                 raise ResultTooLargeError
