@@ -3,23 +3,28 @@
 from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import partial
 
+import bson
 import pymongo
 import pytest
 import trio
-from pymongo import MongoClient
+from pymongo import MongoClient, _csot
 from pymongo.errors import NetworkTimeout, PyMongoError
 from tests.injection.faults import Heal, Refuse, Throttle
 from tests.injection.gateway import Gateway, MongoKinds
 from tests.injection.proxy import mongo_uri, threaded
+from tests.support import lookups
 from tests.support.mongo_cluster import mongo_cluster
 from tests.support.servers import failing
 from tests.support.waiting import wait_until
 
+from mnc.config import NO_PIPELINE
 from mnc.config.change_streams import CaptureOptions
+from mnc.model import ClusterTime, Namespace
 from mnc.mongo.connection.client import MongoConnection
 from mnc.mongo.pymongo_internals import liveness
 from mnc.mongo.read.change_source import MongoChangeSource
 from mnc.mongo.read.cursor import ChangeCursor
+from mnc.mongo.read.documents import MongoDocuments
 
 _ALL = [{"$changeStream": {}}]
 _NO_HEARTBEATS = "&heartbeatFrequencyMS=600000"
@@ -131,6 +136,37 @@ async def test_a_short_call_eventually_succeeds_on_an_overloaded_server(
             with suppress(PyMongoError):
                 found = found or await connection.run(connection.database.users.find_one)
     assert found
+
+
+async def test_commands_that_transfer_documents_have_no_deadline(
+    connect, mongod, database, monkeypatch
+):
+    """On a slow link, each attempt at a large document would miss the deadline."""
+    connection, deadlines, send = connect(mongod.port), {}, liveness._WatchedSocket.sendall
+    commands = {
+        "query": b"$documents",
+        "lookup": bson.encode({"$in": [1]}),
+        "chunk": b"singleBatch",
+    }
+
+    def note_deadline(self, request):
+        deadlines.update(
+            {name: _csot.remaining() for name, it in commands.items() if it in request}
+        )
+        send(self, request)
+
+    db = connection.database
+    db.users.insert_one({"_id": 1})
+    start = lookups.now(db)
+    db.users.update_one({}, {"$set": {"a": 1}})
+    monkeypatch.setattr(liveness._WatchedSocket, "sendall", note_deadline)
+    uri = mongo_uri(mongod.port, database)
+    await lookups.read(uri, ["users"], start, count=1, is_forced=True, query='{"a": 1}')
+    users = Namespace(database=database, collection="users")
+    await MongoDocuments(connection).read(
+        users, after="", since=ClusterTime(1, 1), limit=1, pipeline=NO_PIPELINE
+    )
+    assert deadlines == dict.fromkeys(commands)
 
 
 def test_large_documents_do_not_time_out_on_a_slow_link(connect, mongod):
