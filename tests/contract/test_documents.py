@@ -220,6 +220,24 @@ async def test_a_search_in_windows_finds_each_id_of_any_type_once(users, mongo_c
     assert (_keys(found), searches > 10) == (keys, True)
 
 
+async def test_a_search_of_a_clustered_collection_stays_between_its_bounds(users, mongod):
+    users.create(**_CLUSTERED)
+    users.collection.insert_many({"_id": number} for number in range(100))
+    keys, search = _keys(await users.read_all(limit=100)), users.source.search(users.namespace, "")
+    note_operations(mongod, users.namespace.database)
+    found = await search.next(keys[49], since=users.now(), limit=99, until=keys[59])
+    notes = noted_operations(mongod, users.namespace.database)
+    assert found.keys == keys[50:60]
+    assert max(it.get("docsExamined", 0) for it in notes) < 20
+
+
+async def test_many_searches_share_a_limit_on_their_keys(users):
+    """Thousands of collections may begin their snapshots together, and each holds its keys."""
+    users.collection.insert_many({"_id": number} for number in range(300))
+    searches = [users.source.search(users.namespace, "") for _ in range(1000)]
+    assert len((await searches[0].next("", since=users.now(), limit=999)).keys) < 300
+
+
 async def test_a_document_that_stops_matching_after_the_search_is_left_out(users):
     users.collection.insert_many({"_id": n, "public": True} for n in range(3))
     scan = users.scan(query='{"public": true}')
