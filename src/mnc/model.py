@@ -193,9 +193,9 @@ class Snapshot(NamedTuple):
     since: ResumeToken
     """The position from which the change stream continues after the snapshot."""
     documents: int = 0
-    """How many documents have been read."""
+    """How many documents have been read. A range without a match counts as one, and is skipped."""
     after: str = ""
-    """The `_id` of the last document read, as encoded by the source. Empty before the first."""
+    """The `_id` up to which the snapshot has got, as encoded by the source. Empty at first."""
     where: str = ""
     """A query in Extended JSON that selects the documents; empty for all."""
     documents_per_s: int | None = None
@@ -205,7 +205,7 @@ class Snapshot(NamedTuple):
     number replaces the snapshot. A snapshot that mnc starts by itself has None, or the number of an
     earlier request that must not cancel it."""
     skipped: int = 0
-    """How many of `documents` weren't published, because the pipeline drops them."""
+    """How many of `documents` weren't published, because a filter leaves them out."""
     until: str = ""
     """The highest `_id` when the snapshot began, encoded like `after`; empty if not yet known.
     Documents with a higher `_id` were inserted later, so the change stream delivers them."""

@@ -25,7 +25,7 @@ from mnc.cli.output import print_json, print_line, tell
 from mnc.config import Settings
 from mnc.errors import CheckpointRefusedError, CheckpointUnavailableError, MncError
 from mnc.json_text import to_json
-from mnc.model import Namespace
+from mnc.model import Namespace, Snapshot
 from mnc.mongo.checkpoints.requests import MongoRequests, RequestState
 from mnc.mongo.connection.client import MongoConnection
 
@@ -237,7 +237,9 @@ async def _wait(
             show(state)
             if trio.current_time() >= warn_at:
                 warn_at = math.inf
-                if not (state.copied or state.is_paused):
+                backfill = state.stored.backfill
+                has_read = isinstance(backfill, Snapshot) and backfill.documents
+                if not (state.copied or has_read or state.is_paused):
                     text = "is `mnc serve` running? The request is stored, so you can stop waiting"
                     tell(f"{name} hasn't picked up the request yet: {text}")
             await trio.sleep(_POLL_S)

@@ -57,7 +57,7 @@ async def earlier_tokens(connection: MongoConnection, place: str) -> EarlierToke
 
     Raises CheckpointError.
 
-    Cancellation: returns at once. The server may continue the query for up to a minute.
+    Cancellation: returns at once. The server may continue the query.
     """
     database, _, name = place.partition(".")
     documents = connection.client[database].get_collection(
@@ -67,7 +67,6 @@ async def earlier_tokens(connection: MongoConnection, place: str) -> EarlierToke
         found = await connection.run_in_thread(
             lambda: next(documents.aggregate(_SUMMARY), _NOTHING),
             limiter=trio.CapacityLimiter(1),
-            timeout_s=60,  # there is no index, and ten million documents take about ten seconds
         )
     except PyMongoError as error:
         if isinstance(error, OperationFailure) and error.code == UNAUTHORIZED:

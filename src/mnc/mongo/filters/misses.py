@@ -21,7 +21,7 @@ from mnc.model import WRITES, Namespace, QueryEvidence
 from mnc.mongo.connection.client import MongoConnection
 from mnc.mongo.filters.expectations import Query, expectations, without_unmet
 from mnc.mongo.filters.pipeline import Stage, adapted_stages
-from mnc.mongo.filters.probes import SAMPLE
+from mnc.mongo.filters.probes import SAMPLE, SAMPLE_S
 
 _MAX_EXPECTATIONS: Final = 20
 """A query may have thousands of conditions. The further ones are assumed to fit."""
@@ -108,9 +108,9 @@ class _Sample:
             fields["collation"] = {"locale": "simple"}
         if "$documents" in pipeline[0]:
             fields["aggregate"] = 1  # in place of the collection's name
-        return [
-            *self.connection.read(self.namespace, "aggregate", **fields)["cursor"]["firstBatch"]
-        ]
+        with pymongo.timeout(SAMPLE_S):
+            reply = self.connection.read(self.namespace, "aggregate", **fields)
+        return [*reply["cursor"]["firstBatch"]]
 
 
 def _first_match(query: Query) -> Sequence[Stage]:

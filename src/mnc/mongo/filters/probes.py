@@ -6,6 +6,7 @@ from functools import partial
 from itertools import islice, product
 from typing import Final, NamedTuple
 
+import pymongo
 import trio
 from pymongo.errors import OperationFailure
 
@@ -29,6 +30,9 @@ MAX_COLLECTIONS: Final = 20
 
 SAMPLE: Final = {"$sample": {"size": 1000}}
 """Reading all documents could take hours."""
+
+SAMPLE_S: Final = 5.0
+"""Unlike other deadlines, this one doesn't grow: a probe must not burden an overloaded server."""
 
 
 async def find_setting_mistakes(
@@ -145,7 +149,8 @@ def _has(
         {"$project": {"_id": 1}},
     ]
     try:
-        reply = connection.read(namespace, "aggregate", pipeline=stages, cursor={})
+        with pymongo.timeout(SAMPLE_S):
+            reply = connection.read(namespace, "aggregate", pipeline=stages, cursor={})
         return bool(reply["cursor"]["firstBatch"])
     except OperationFailure as error:
         if error.code not in _INVALID_PATH:
