@@ -61,6 +61,9 @@ class FakeLaneSettings:
     def form(self, namespace):
         """Return None, because no collection has a key-value bucket."""
 
+    def filters(self, _namespace):
+        return {}
+
     def searched_in(self, namespace):
         """Return None, as for a collection that is named in the settings and not discovered."""
 
