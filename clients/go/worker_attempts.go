@@ -128,6 +128,7 @@ func (a *attempts) try(c *call, changes []Change) (err error) {
 	}
 	if err == nil {
 		a.policy.succeed(c, a.windows, len(a.scheduler.running))
+		a.report.succeed(seqsOf(c.batch))
 		o.State.failures.Store(0)
 		return nil
 	}
@@ -143,6 +144,7 @@ func (a *attempts) try(c *call, changes []Change) (err error) {
 	}
 	o.State.failures.Add(1)
 	a.failedSeq = first.seq
+	a.report.fail(a.number, first.seq, first.key, errorType(err), now)
 	warnf("attempt %d of the worker %s at message %d failed (%s): %v", first.attempts(), o.Name, first.seq, first.describe(), err)
 	return err
 }
@@ -223,9 +225,11 @@ func (a *attempts) giveUp(e *entry, change Change, err error) {
 		a.unlocked(func() { err = <-callSafely(func() error { return onGiveUp(a.lasting, change, err) }) })
 	}
 	if err == nil {
+		a.report.giveUp(a.number, e.seq)
 		e.state = entryDone
 		return
 	}
+	a.report.endWith(e.seq)
 	e.retryAt, a.window.mode = time.Now().Add(a.policy.backoff(e.attempts())), windowDraining
 	a.fail(err)
 }
@@ -281,6 +285,7 @@ func (a *attempts) trySuspect(c *call, changes []Change) (failure, err error) {
 	if e.suspicion == culprit {
 		death := fmt.Errorf("the process died or froze during the last attempt at message %d (%s)", e.seq, e.describe())
 		logErrorf("the worker %s gives up: %v", a.options.Name, death)
+		a.report.fail(a.number, e.seq, e.key, "ProcessDied", time.Now())
 		a.giveUp(e, changes[0], death)
 	} else {
 		failure = a.try(c, changes)

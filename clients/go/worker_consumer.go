@@ -43,6 +43,7 @@ type consumerState struct {
 	undelivered                  int64
 	unacknowledged, waitingPulls int
 	pin                          string // the id of the pinned replica's pulls; empty if no replica is pinned
+	serverTime                   string
 }
 
 func (s *consumerState) UnmarshalJSON(data []byte) error {
@@ -53,6 +54,7 @@ func (s *consumerState) UnmarshalJSON(data []byte) error {
 		consumerSeq: int64(info.Delivered.Consumer), deliveredSeq: int64(info.Delivered.Stream),
 		acknowledgedSeq: int64(info.AckFloor.Stream), undelivered: int64(info.NumPending),
 		unacknowledged: info.NumAckPending, waitingPulls: info.NumWaiting,
+		serverTime: info.TimeStamp.Format(time.RFC3339Nano),
 	}
 	if len(info.PriorityGroups) > 0 {
 		s.pin = info.PriorityGroups[0].PinnedClientID
@@ -131,7 +133,7 @@ func (d *durable) update(ctx context.Context, a *api, edit func(*consumerState) 
 	return err
 }
 
-// note leaves a note for later replicas in the metadata. It returns false without the permission.
+// note leaves a note in the metadata. It returns false without the permission.
 func (d *durable) note(ctx context.Context, a *api, name string, compose func(*consumerState) string) (bool, error) {
 	if d.rejectsNotes.Load() {
 		return false, nil

@@ -74,6 +74,14 @@ func (e *entry) describe() string {
 
 func inStreamOrder(a, b *entry) int { return cmp.Compare(a.seq, b.seq) }
 
+func seqsOf(entries []*entry) []int64 {
+	seqs := make([]int64, len(entries))
+	for index, e := range entries {
+		seqs[index] = e.seq
+	}
+	return seqs
+}
+
 // filtered returns a new slice with the items that match.
 func filtered[T any](items []T, matches func(T) bool) (found []T) {
 	for _, item := range items {

@@ -577,4 +577,5 @@ func (p *partition) leaveNote() {
 		text = p.progress.note(unhandledSeq)
 	})
 	_, _ = p.consumer.note(ctx, a, progressNote, func(*consumerState) string { return text })
+	p.locked(func() { p.leaveReport(ctx, a, state) })
 }

@@ -1,8 +1,8 @@
 // Runs one replica of a worker, and shares its concurrency among the partitions.
 //
-// One mutex guards the policy, the scheduler and all partitions, with their windows, attempts, standbys
-// and progress. The methods of these types expect it to be held. They release it only inside unlocked,
-// which surrounds every request, pause and call of the user's code.
+// One mutex guards the policy, the scheduler, the report and all partitions, with their windows, attempts,
+// standbys and progress. The methods of these types expect it to be held. They release it only inside
+// unlocked, which surrounds every request, pause and call of the user's code.
 // So whatever was checked before unlocked may be outdated after it.
 
 package mnc
@@ -34,6 +34,7 @@ type replica struct {
 	windows    []*window    // those of the partitions
 	policy     *policy
 	scheduler  *scheduler
+	report     *report
 }
 
 func runReplica(ctx context.Context, options *workerOptions) error {
@@ -67,6 +68,7 @@ func (r *replica) join() error {
 		concurrency = len(states)
 	}
 	r.scheduler = &scheduler{policy: r.policy, concurrency: concurrency, batchWait: r.options.BatchWait, ackWait: r.group.ackWait}
+	r.report = newReport(r.group.ackWait, r.options.BatchWait+r.options.Timeout)
 	return err
 }
 
@@ -80,6 +82,7 @@ func (r *replica) serve() {
 	}
 	jobs.Go(func() { r.guard(r.group.watch(r.running)) })
 	jobs.Go(func() { r.guard(r.losses.run(r.running)) })
+	jobs.Go(func() { r.locked(r.keepReporting) })
 	context.AfterFunc(r.running, r.wakeAll)
 	finished := make(chan struct{})
 	go func() {

@@ -205,11 +205,3 @@ func (r *workerCore) fail(argument []byte) any {
 	}
 	return map[string]any{"rest_s": rest.Seconds(), "gives_up": givesUp}
 }
-
-func seqsOf(entries []*entry) []int64 {
-	seqs := make([]int64, len(entries))
-	for index, e := range entries {
-		seqs[index] = e.seq
-	}
-	return seqs
-}

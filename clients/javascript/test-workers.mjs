@@ -5,6 +5,7 @@ import { Message } from "./src/delivery.mjs";
 import { Entry, inStreamOrder } from "./src/worker/entry.mjs";
 import { inherit, markSuspects, toNote } from "./src/worker/handover.mjs";
 import { Policy } from "./src/worker/policy.mjs";
+import { Report, errorType } from "./src/worker/report.mjs";
 import { Scheduler } from "./src/worker/scheduler.mjs";
 import { Window } from "./src/worker/window.mjs";
 
@@ -120,7 +121,7 @@ class Core {
 /** The vectors round the time to wake to a millisecond. */
 const isSameTime = (a, b) => a !== null && b !== null && Math.abs(a - b) <= 0.001;
 
-const { workers } = JSON.parse(readFileSync(new URL("../vectors.json", import.meta.url)));
+const { workers, reports } = JSON.parse(readFileSync(new URL("../vectors.json", import.meta.url)));
 assert.ok(workers.length);
 for (const { name, steps, ...settings } of workers) {
   const core = new Core(settings);
@@ -131,4 +132,38 @@ for (const { name, steps, ...settings } of workers) {
     if (step === "start" && isSameTime(found[1], answer[1])) found[1] = answer[1];
     assert.deepEqual({ where, answer: found, state: core.state }, { where, answer, state });
   }
+}
+
+// The scenarios of generate/report_vectors.py.
+const VIEW = [
+  ...["partition", "note", "serverTime", "deliveries", "floorSeq", "unacknowledged", "pin"],
+  ...["ownDelivery", "ownPin", "held", "slow"],
+];
+assert.ok(reports.length);
+for (const { name, limit_s, steps } of reports) {
+  const report = new Report(30_000, toMs(limit_s));
+  const actions = {
+    succeed: (seqs) => report.succeed(seqs),
+    fail: (partition, seq, key, type, timeS) => report.fail(partition, seq, key, type, toMs(timeS)),
+    give_up: (partition, seq) => report.giveUp(partition, seq),
+    end_with: (seq) => report.endWith(seq),
+    renew: (partition) => report.renew(partition),
+    note(fields, timeS, note) {
+      const view = Object.fromEntries(VIEW.map((it, index) => [it, fields[index]]));
+      view.held &&= new Set(view.held);
+      const found = [report.isDue(view, toMs(timeS)), report.takeNote(view, toMs(timeS))];
+      assert.deepEqual([name, timeS, ...found], [name, timeS, note !== view.note, note]);
+    },
+  };
+  for (const [step, ...values] of steps) actions[step](...values);
+}
+
+for (const [type, error] of Object.entries({
+  RangeError: new RangeError("ann"),
+  ECONNREFUSED: new TypeError("fetch failed", { cause: { code: "ECONNREFUSED" } }),
+  TimeoutError: new DOMException("ann", "TimeoutError"),
+  string: "ann",
+  undefined: undefined,
+})) {
+  assert.equal(errorType(error), type);
 }

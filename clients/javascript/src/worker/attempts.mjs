@@ -7,6 +7,7 @@ import { describeError, warn, workLost } from "../errors.mjs";
 import { passBarrier } from "./barrier.mjs";
 import { callHandler, thrownBy } from "./calls.mjs";
 import { SUSPECT_NOTE, markSuspects, toSuspectNote } from "./handover.mjs";
+import { errorType } from "./report.mjs";
 import { Standbys } from "./standbys.mjs";
 import { after, now, unless } from "./waiting.mjs";
 
@@ -144,6 +145,7 @@ export class Attempts {
     if (!thrown) {
       const windows = replica.partitions.map((it) => it.window);
       this.#policy.succeed(call, windows, replica.scheduler.running.size);
+      replica.report.succeed(batch.map((it) => it.seq));
       replica.state.failures = 0;
       return null;
     }
@@ -159,6 +161,7 @@ export class Attempts {
     }
     replica.state.failures++;
     this.#failedSeq = first.seq;
+    replica.report.fail(this.#number, first.seq, first.key, errorType(thrown.error), nowMs);
     const hint = unreadable ? "; `acceptUnreadable` would pass it to the handler" : "";
     warn(
       `attempt ${first.attempts} of the worker ${name} at message ${first.seq} ` +
@@ -254,8 +257,10 @@ export class Attempts {
     if (thrown) {
       entry.retryAtMs = now() + this.#policy.backoffMs(entry.attempts);
       window.mode = "draining";
+      this.#replica.report.endWith(entry.seq);
       this.#replica.fail(thrown.error);
     } else {
+      this.#replica.report.giveUp(this.#number, entry.seq);
       entry.state = "done";
     }
   }
@@ -321,6 +326,7 @@ export class Attempts {
       const problem = `the process died or froze during the last attempt at message ${entry.seq}`;
       const error = new Error(`${problem} (${entry.describe()})`);
       warn(`the worker ${name} gives up: ${error.message}`);
+      this.#replica.report.fail(this.#number, entry.seq, entry.key, "ProcessDied", now());
       await this.#giveUp(entry, changes[0], { error });
     } else {
       thrown = await this.#try(call, changes);

@@ -39,6 +39,7 @@ export class ConsumerState {
     this.waitingPulls = info.num_waiting;
     /** The id of the pinned replica's pulls; empty if no replica is pinned. */
     this.pin = info.priority_groups?.[0]?.pinned_client_id ?? "";
+    this.serverTime = info.ts ?? "";
   }
 }
 
@@ -91,7 +92,7 @@ export class Consumer {
   }
 
   /**
-   * Leave a note for later replicas in the metadata. Returns false without the permission.
+   * Leave a note in the metadata. Returns false without the permission.
    *
    * @param {Api} api
    * @param {string} name
@@ -100,10 +101,11 @@ export class Consumer {
   async note(api, name, text) {
     if (!this.#takesNotes) return false;
     try {
-      await this.update(api, (it) => ({
-        ...it.config,
-        metadata: { ...it.metadata, [name]: text(it) },
-      }));
+      await this.update(api, (state) => {
+        const [{ config, metadata }, note] = [state, text(state)];
+        const isSame = note === (metadata[name] ?? "");
+        return isSame ? config : { ...config, metadata: { ...metadata, [name]: note } };
+      });
     } catch (error) {
       if (!(error instanceof PermissionDeniedError)) throw error;
       this.#takesNotes = false; // with partitions, users may revoke it after the first start

@@ -16,6 +16,7 @@ import { Entry, inStreamOrder } from "./entry.mjs";
 import { HANDOVER_NOTE, inherit, toNote } from "./handover.mjs";
 import { MIN_REST_MS } from "./policy.mjs";
 import { PROGRESS_NOTE } from "./progress.mjs";
+import { leaveReport } from "./reporting.mjs";
 import { Alarm, now } from "./waiting.mjs";
 import { Window } from "./window.mjs";
 
@@ -48,10 +49,10 @@ export class Partition {
   #isRecalling = false;
   #replica;
   #group;
+  #number;
   #consumer;
   #standbys;
   #inbox;
-  #state;
   #renewMs;
   #pullMs;
 
@@ -65,8 +66,9 @@ export class Partition {
     const { group, options } = replica;
     this.#replica = replica;
     this.#group = group;
+    this.#number = number;
     this.#consumer = group.consumers[number];
-    this.#state = state;
+    this.state = state;
     this.#renewMs = group.ackWaitMs / 5;
     this.#pullMs = Math.min(PULL_WAIT_MS, this.#renewMs);
     this.progress = progress;
@@ -187,7 +189,7 @@ export class Partition {
   /** Wait up to a second. A shutdown awaits the pull, so that no message is stranded. */
   async #pull() {
     const { window, api } = this;
-    const { config, unacknowledged } = this.#state;
+    const { config, unacknowledged } = this.state;
     const isComplete = window.mode === "complete";
     let [batch, maxBytes] = [1, 0];
     if (window.pin) {
@@ -333,7 +335,7 @@ export class Partition {
    */
   #confirm(reading) {
     const { window, attempts } = this;
-    const state = (this.#state = reading.state);
+    const state = (this.state = reading.state);
     this.#syncedAtMs = now();
     this.#wasInterrupted = false;
     const earlierMode = window.mode;
@@ -397,7 +399,7 @@ export class Partition {
    * @param {number[]} seqs At least one.
    */
   async #recall(api, seqs) {
-    const [model, { consumerSeq }] = [this.#lastMessage, this.#state];
+    const [model, { consumerSeq }] = [this.#lastMessage, this.state];
     if (model) await api.answer(seqs.map((seq) => [replyFor(model, seq, consumerSeq), NAK]));
   }
 
@@ -471,5 +473,6 @@ export class Partition {
     const oldestSeq = Math.max(state.acknowledgedSeq + 1, this.#returnedSeq);
     const note = this.progress.toNote(state.unacknowledged ? oldestSeq : 0);
     await this.#consumer.note(api, PROGRESS_NOTE, () => note);
+    await leaveReport(this.#replica, this.#number, state, api);
   }
 }

@@ -7,6 +7,8 @@ import { LossWatch } from "./losses.mjs";
 import { Partition } from "./partition.mjs";
 import { Policy } from "./policy.mjs";
 import { Progress } from "./progress.mjs";
+import { Report } from "./report.mjs";
+import { keepReporting } from "./reporting.mjs";
 import { Scheduler } from "./scheduler.mjs";
 import { after, now, unless } from "./waiting.mjs";
 
@@ -26,6 +28,7 @@ export class Replica {
   partitions = [];
   /** Known once there are partitions. */
   scheduler = /** @type {Scheduler} */ ({});
+  report = /** @type {Report} */ ({});
   #stopper = new AbortController();
   stopping = this.#stopper.signal;
   /** @type {LossWatch} */
@@ -76,10 +79,13 @@ export class Replica {
     const states = await group.join();
     const concurrency = options.concurrency > 1 ? options.concurrency : states.length;
     this.scheduler = new Scheduler(this.policy, concurrency, options.batchWaitMs, group.ackWaitMs);
+    const limitMs = Number(options.batchWaitMs) + Number(options.timeoutMs);
+    this.report = new Report(group.ackWaitMs, limitMs);
     const progress = states.map((it) => new Progress(it, states, group.floorSeq));
     this.partitions = states.map((it, number) => new Partition(this, number, it, progress[number]));
     for (const partition of this.partitions) this.spawn(partition.run());
     this.spawn(group.watch());
+    this.spawn(keepReporting(this));
     this.spawn(this.losses.run(progress));
   }
 

@@ -43,6 +43,7 @@ class ConsumerState(NamedTuple):
     waiting_pulls: int
     pin: str
     """The id of the pinned replica's pulls; empty if no replica is pinned."""
+    server_time: str = ""
 
     @classmethod
     def of(cls, info: Mapping[str, Any]) -> ConsumerState:
@@ -55,6 +56,7 @@ class ConsumerState(NamedTuple):
             info["num_pending"],
             info["num_waiting"],
             (info.get("priority_groups") or [{}])[0].get("pinned_client_id", ""),
+            info.get("ts", ""),
         )
 
     @property
@@ -99,12 +101,16 @@ class Consumer:
             return True
 
     async def note(self, session: Session, name: str, text: Callable[[ConsumerState], str]) -> bool:
-        """Leave a note for later replicas in the metadata. Returns False without the permission."""
+        """Leave a note in the metadata. Returns False without the permission."""
+
+        def edit(state: ConsumerState) -> Config:
+            if (note := text(state)) == state.metadata.get(name, ""):
+                return state.config
+            return state.config | {"metadata": {**state.metadata, name: note}}
+
         try:
             if self._takes_notes:
-                await self.update(
-                    session, lambda it: it.config | {"metadata": {**it.metadata, name: text(it)}}
-                )
+                await self.update(session, edit)
         except PermissionDeniedError:  # with partitions, users may revoke it after the first start
             self._takes_notes = False
         return self._takes_notes

@@ -36,6 +36,7 @@ export class ConsumerState {
     waitingPulls: number;
     /** The id of the pinned replica's pulls; empty if no replica is pinned. */
     pin: string;
+    serverTime: string;
 }
 /** The consumer of one partition. */
 export class Consumer {
@@ -59,7 +60,7 @@ export class Consumer {
      */
     update(api: Api, edit: (state: ConsumerState) => Config): Promise<void>;
     /**
-     * Leave a note for later replicas in the metadata. Returns false without the permission.
+     * Leave a note in the metadata. Returns false without the permission.
      *
      * @param {Api} api
      * @param {string} name

@@ -7,6 +7,7 @@ export class Partition {
      * @param {Progress} progress
      */
     constructor(replica: Replica, number: number, state: ConsumerState, progress: Progress);
+    state: ConsumerState;
     progress: Progress;
     window: Window;
     attempts: Attempts;
@@ -17,9 +18,9 @@ export class Partition {
     run(): Promise<void>;
     #private;
 }
+import type { ConsumerState } from "./consumer.mjs";
 import type { Progress } from "./progress.mjs";
 import { Window } from "./window.mjs";
 import { Attempts } from "./attempts.mjs";
 import type { Api } from "../session.mjs";
 import type { Replica } from "./replica.mjs";
-import type { ConsumerState } from "./consumer.mjs";

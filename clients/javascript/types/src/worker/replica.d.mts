@@ -11,6 +11,7 @@ export class Replica {
     partitions: Partition[];
     /** Known once there are partitions. */
     scheduler: Scheduler;
+    report: Report;
     stopping: AbortSignal;
     /** @type {LossWatch} */
     losses: LossWatch;
@@ -46,6 +47,7 @@ export class Replica {
 }
 import { Partition } from "./partition.mjs";
 import { Scheduler } from "./scheduler.mjs";
+import { Report } from "./report.mjs";
 import { LossWatch } from "./losses.mjs";
 import type { Options } from "./options.mjs";
 import type { WorkerState } from "./state.mjs";

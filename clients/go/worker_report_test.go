@@ -1,0 +1,88 @@
+package mnc
+
+import (
+	"context"
+	"encoding/json"
+	"fmt"
+	"net"
+	"net/url"
+	"testing"
+)
+
+// reportVector is a scenario of generate/report_vectors.py.
+type reportVector struct {
+	Name  string
+	Limit seconds `json:"limit_s"`
+	Steps []json.RawMessage
+}
+
+func TestReportsMatchTheVectors(t *testing.T) {
+	vectors := readVectors[reportVector](t, "reports")
+	if len(vectors) == 0 {
+		t.Fatal("there are no vectors")
+	}
+	for _, vector := range vectors {
+		t.Run(vector.Name, func(t *testing.T) {
+			r := newReport(seconds(30).duration(), vector.Limit.duration())
+			for _, step := range vector.Steps {
+				replayReportStep(t, r, step)
+			}
+		})
+	}
+}
+
+func replayReportStep(t *testing.T, r *report, step []byte) {
+	unpack := (&workerCore{t: t}).unpack
+	var (
+		name, key, text string
+		partition       int
+		seq             int64
+		seqs            []int64
+		at              seconds
+	)
+	switch decode[[]any](t, step)[0] {
+	case "succeed":
+		unpack(step, &name, &seqs)
+		r.succeed(seqs)
+	case "fail":
+		unpack(step, &name, &partition, &seq, &key, &text, &at)
+		r.fail(partition, seq, key, text, at.time())
+	case "give_up":
+		unpack(step, &name, &partition, &seq)
+		r.giveUp(partition, seq)
+	case "end_with":
+		unpack(step, &name, &seq)
+		r.endWith(seq)
+	case "renew":
+		unpack(step, &name, &partition)
+		r.renew(partition)
+	default:
+		var fields json.RawMessage
+		var v reportView
+		unpack(step, &name, &fields, &at, &text)
+		unpack(fields, &v.partition, &v.note, &v.serverTime, &v.deliveries, &v.floorSeq, &v.unacknowledged,
+			&v.pin, &v.ownDelivery, &v.ownPin, &seqs, &v.slow)
+		if seqs != nil {
+			v.held = map[int64]*entry{}
+		}
+		for _, each := range seqs {
+			v.held[each] = new(entry)
+		}
+		isDue := r.isDue(v, at.time())
+		if note := r.takeNote(v, at.time()); note != text || isDue != (text != v.note) {
+			t.Fatalf("the step %s has the note %q (due: %t)", step, note, isDue)
+		}
+	}
+}
+
+func TestErrorTypesLookThroughWrappers(t *testing.T) {
+	for wanted, err := range map[string]error{
+		"*json.SyntaxError":        fmt.Errorf("ann: %w", new(json.SyntaxError)),
+		"net.OpError":              &url.Error{Err: new(net.OpError)},
+		"context.DeadlineExceeded": fmt.Errorf("%w%w", errGoexit, context.DeadlineExceeded),
+	} {
+		if found := errorType(err); found != wanted {
+			t.Errorf("found %s instead of %s", found, wanted)
+		}
+	}
+}

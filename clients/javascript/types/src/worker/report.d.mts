@@ -1,0 +1,124 @@
+/**
+ * Name the type of a thrown value. Node's network errors are plain Errors with a code.
+ *
+ * @param {any} error
+ */
+export function errorType(error: any): string;
+export const REPORT_NOTE: "mnc.report";
+/**
+ * One partition, as its consumer and this replica see it.
+ *
+ * @typedef {object} View
+ * @property {number} partition
+ * @property {string} note
+ * @property {string} serverTime
+ * @property {number} deliveries
+ * @property {number} floorSeq
+ * @property {number} unacknowledged
+ * @property {string} pin
+ * @property {number} ownDelivery The number of the last delivery to this replica.
+ * @property {string} ownPin
+ * @property {{has(seq: number): boolean} | null} held The unacknowledged messages, if this replica
+ *   has them all.
+ * @property {[number, number] | null} slow The first message and the size of the oldest call that
+ *   has outlasted `slowMs`.
+ */
+/**
+ * @typedef {object} Failure
+ * @property {number} partition
+ * @property {number} dueAtMs
+ * @property {number} successes The replica's successes before the change's latest failure.
+ * @property {string} errorType
+ * @property {boolean} isBlamed
+ */
+/** What one replica knows about the calls of all its partitions. */
+export class Report {
+    /**
+     * @param {number} ackWaitMs
+     * @param {number} limitMs How long a change may wait for its batch and for its call.
+     */
+    constructor(ackWaitMs: number, limitMs: number);
+    intervalMs: number;
+    slowMs: number;
+    /** @param {number[]} seqs */
+    succeed(seqs: number[]): void;
+    /**
+     * Count the failure of a change that has run alone.
+     *
+     * @param {number} partition
+     * @param {number} seq
+     * @param {string} key
+     * @param {string} errorType
+     * @param {number} nowMs
+     */
+    fail(partition: number, seq: number, key: string, errorType: string, nowMs: number): void;
+    /**
+     * @param {number} partition
+     * @param {number} seq
+     */
+    giveUp(partition: number, seq: number): void;
+    /**
+     * Report a failed change at once, because it ends the worker.
+     *
+     * @param {number} seq
+     */
+    endWith(seq: number): void;
+    /**
+     * Make the next note count the deliveries again, so that it outlasts this replica.
+     *
+     * @param {number} partition
+     */
+    renew(partition: number): void;
+    /**
+     * @param {View} view
+     * @param {number} nowMs
+     */
+    isDue(view: View, nowMs: number): boolean;
+    /**
+     * Return the note to store. If the write fails, its given-up changes stay uncounted.
+     *
+     * @param {View} view
+     * @param {number} nowMs
+     */
+    takeNote(view: View, nowMs: number): string;
+    #private;
+}
+/**
+ * One partition, as its consumer and this replica see it.
+ */
+export type View = {
+    partition: number;
+    note: string;
+    serverTime: string;
+    deliveries: number;
+    floorSeq: number;
+    unacknowledged: number;
+    pin: string;
+    /**
+     * The number of the last delivery to this replica.
+     */
+    ownDelivery: number;
+    ownPin: string;
+    /**
+     * The unacknowledged messages, if this replica
+     * has them all.
+     */
+    held: {
+        has(seq: number): boolean;
+    } | null;
+    /**
+     * The first message and the size of the oldest call that
+     * has outlasted `slowMs`.
+     */
+    slow: [number, number] | null;
+};
+export type Failure = {
+    partition: number;
+    dueAtMs: number;
+    /**
+     * The replica's successes before the change's latest failure.
+     */
+    successes: number;
+    errorType: string;
+    isBlamed: boolean;
+};

@@ -1,0 +1,97 @@
+"""The notes that each client's replica must write for operators, with an `ack_wait` of 30 seconds.
+
+A step is the name of a method of the Python client's `Report`, and its arguments. The step `note`
+has the fields of a `View`, the time, and the expected note.
+"""
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Final
+
+_Step = Sequence[object]
+
+_VIEW: Final[Mapping[str, object]] = {
+    "partition": 0,
+    "note": "",
+    "server_time": "T",
+    "deliveries": 9,
+    "floor_seq": 0,
+    "unacknowledged": 2,
+    "pin": "p",
+    "own_delivery": 9,
+    "own_pin": "p",
+    "held": None,
+    "slow": None,
+}
+_STAMP: Final = "pin=p at=T deliveries=9"
+_ONE, _OLD = f"1=E {_STAMP}", "1=E pin=p at=S deliveries=5"
+_SUCCESS: Final = ("succeed", [99])
+
+
+def _fail(seq: int, at_s: int = 0, *, key: str = "", error: str = "E", partition: int = 0) -> _Step:
+    return "fail", partition, seq, key or str(seq), error, at_s
+
+
+def _note(at_s: int, expected: str, **view: object) -> _Step:
+    return "note", [*{**_VIEW, **view}.values()], at_s, expected
+
+
+_SCENARIOS: Final[Mapping[str, Sequence[_Step]]] = {
+    "a brief failure leaves no note": [_fail(1), _note(14, ""), ("succeed", [1]), _note(20, "")],
+    "a lasting failure is noted until the change succeeds": [
+        *(_fail(1), _SUCCESS, _fail(1, 7), _SUCCESS, _note(15, _ONE)),
+        *(("succeed", [1]), _note(20, "", note=_ONE)),
+    ],
+    "an unchanged note is renewed after 30 seconds, and at a shutdown": [
+        *(_fail(1), _note(15, _ONE), _note(44, _OLD, note=_OLD), _note(45, _ONE, note=_OLD)),
+        *(("renew", 0), _note(46, _ONE, note=_OLD)),
+    ],
+    "an overwritten note is written again": [_fail(1), _note(15, _ONE), _note(20, _ONE)],
+    "a success excuses a change until its next failure": [
+        *(_fail(1), _SUCCESS, _note(20, ""), _fail(1, 21), _note(25, _ONE)),
+    ],
+    "blamed changes are no outage": [
+        *(_fail(10), _fail(2), _SUCCESS, _fail(10), _fail(2), _note(15, f"2=E 10=E {_STAMP}")),
+    ],
+    "the end of an outage also excuses blamed changes": [
+        *(_fail(1), _SUCCESS, _fail(1), _fail(2, 9), _fail(3, partition=1)),
+        *(_note(15, f"1=E all_fail=1 {_STAMP}"), _SUCCESS, _note(30, "")),
+    ],
+    "a failure right after a skip suggests an outage, unless the document is the same": [
+        *(_fail(1), _fail(2, key="1"), _note(15, f"2=E {_STAMP}", floor_seq=1)),
+        *(_fail(3), _note(20, f"3=E all_fail=1 {_STAMP}", floor_seq=2)),
+    ],
+    "a change that another replica has handled is forgotten": [
+        *(_fail(1), _note(15, "", partition=1, held=[]), _note(15, _ONE, held=[1])),
+        *(_note(20, "", held=[2]), _note(25, "")),
+    ],
+    "only the replica with the pin or the last delivery writes": [
+        _fail(1),
+        _note(15, _OLD, note=_OLD, own_delivery=5, own_pin="q"),
+        _note(15, "", own_delivery=5, pin="", own_pin=""),
+        _note(15, _ONE, own_delivery=5),
+        _note(15, "1=E pin= at=T deliveries=9", pin="", own_pin=""),
+    ],
+    "a change that ends the worker is noted at once": [_fail(1), ("end_with", 1), _note(0, _ONE)],
+    "given-up changes are added once": [
+        *(_fail(1), ("give_up", 0, 1), _note(15, "", own_delivery=5, own_pin="")),
+        _note(20, "given_up=8", note="given_up=7", own_delivery=5, own_pin="", unacknowledged=0),
+        _note(90, "given_up=8", note="given_up=8"),
+    ],
+    "a slow call names no failing change": [_note(40, f"slow=3 batch=21 {_STAMP}", slow=[3, 21])],
+    "an error's type is one short word": [
+        *(_fail(1, error="*a.B =é" + "c" * 50), _note(15, f"1=a.B{'c' * 37} {_STAMP}")),
+        *(_fail(1, error=""), _note(20, f"1=Error {_STAMP}")),
+    ],
+    "the list is bounded": [
+        *map(_fail, range(1, 53)),
+        _note(15, "".join(f"{it}=E " for it in range(1, 51)) + f"more=2 all_fail=1 {_STAMP}"),
+    ],
+}
+
+
+def records() -> Iterator[Mapping[str, object]]:
+    """Yield the scenarios."""
+    for name, steps in _SCENARIOS.items():
+        yield {"name": name, "limit_s": 30, "steps": steps}
+    steps = [_note(5, "limit=301"), _note(900, "limit=301", note="limit=301")]
+    yield {"name": "a long time limit is noted once", "limit_s": 300.5, "steps": steps}
