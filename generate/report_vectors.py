@@ -24,6 +24,7 @@ _VIEW: Final[Mapping[str, object]] = {
 }
 _STAMP: Final = "pin=p at=T deliveries=9"
 _ONE, _OLD = f"1=E {_STAMP}", "1=E pin=p at=S deliveries=5"
+_BLAMED: Final = f"1=E blamed=1 {_STAMP}"
 _SUCCESS: Final = ("succeed", [99])
 
 
@@ -38,8 +39,8 @@ def _note(at_s: int, expected: str, **view: object) -> _Step:
 _SCENARIOS: Final[Mapping[str, Sequence[_Step]]] = {
     "a brief failure leaves no note": [_fail(1), _note(14, ""), ("succeed", [1]), _note(20, "")],
     "a lasting failure is noted until the change succeeds": [
-        *(_fail(1), _SUCCESS, _fail(1, 7), _SUCCESS, _note(15, _ONE)),
-        *(("succeed", [1]), _note(20, "", note=_ONE)),
+        *(_fail(1), _SUCCESS, _fail(1, 7), _SUCCESS, _note(15, _BLAMED)),
+        *(("succeed", [1]), _note(20, "", note=_BLAMED)),
     ],
     "an unchanged note is renewed after 30 seconds, and at a shutdown": [
         *(_fail(1), _note(15, _ONE), _note(44, _OLD, note=_OLD), _note(45, _ONE, note=_OLD)),
@@ -47,10 +48,11 @@ _SCENARIOS: Final[Mapping[str, Sequence[_Step]]] = {
     ],
     "an overwritten note is written again": [_fail(1), _note(15, _ONE), _note(20, _ONE)],
     "a success excuses a change until its next failure": [
-        *(_fail(1), _SUCCESS, _note(20, ""), _fail(1, 21), _note(25, _ONE)),
+        *(_fail(1), _SUCCESS, _note(20, ""), _fail(1, 21), _note(25, _BLAMED)),
     ],
     "blamed changes are no outage": [
-        *(_fail(10), _fail(2), _SUCCESS, _fail(10), _fail(2), _note(15, f"2=E 10=E {_STAMP}")),
+        *(_fail(10), _fail(2), _SUCCESS, _fail(10), _fail(2)),
+        _note(15, f"2=E 10=E blamed=1 {_STAMP}"),
     ],
     "the end of an outage also excuses blamed changes": [
         *(_fail(1), _SUCCESS, _fail(1), _fail(2, 9), _fail(3, partition=1)),

@@ -221,7 +221,8 @@ func (g *group) createFirst(ctx context.Context, a *api) (*consumerState, error)
 			return first, err // another replica was faster
 		}
 		return nil, fmt.Errorf("the consumer %s was deleted, but not %[1]s-1 and those of the other partitions, so only "+
-			"a part of the changes would be handled again: delete all of the worker's consumers", g.options.Name)
+			"a part of the changes would be handled again: delete all of the worker's consumers, or repeat an "+
+			"interrupted `mnc workers` command", g.options.Name)
 	}
 	if g.floorSeq = g.stream().State.LastSeq; g.startSeq > uint64(g.floorSeq)+1 {
 		return nil, fmt.Errorf("the start is beyond the stream's last sequence %d", g.floorSeq)

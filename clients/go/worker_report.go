@@ -166,10 +166,12 @@ func (r *report) forgetSettled(v reportView) {
 }
 
 func (r *report) trouble(v reportView, now time.Time) (words []string) {
+	hasBlamed := false
 	for _, seq := range slices.Sorted(maps.Keys(r.failures)) {
 		f := r.failures[seq]
 		if f.partition == v.partition && !f.dueAt.After(now) && (f.isBlamed || f.successes == r.successes) {
 			words = append(words, fmt.Sprintf("%d=%s", seq, f.errorType))
+			hasBlamed = hasBlamed || f.isBlamed
 		}
 	}
 	if more := len(words) - maxListed; more > 0 {
@@ -177,6 +179,8 @@ func (r *report) trouble(v reportView, now time.Time) (words []string) {
 	}
 	if len(words) > 0 && r.allFail() {
 		words = append(words, "all_fail=1")
+	} else if hasBlamed {
+		words = append(words, "blamed=1")
 	}
 	if v.slow != nil {
 		words = append(words, fmt.Sprintf("slow=%d batch=%d", v.slow[0], v.slow[1]))

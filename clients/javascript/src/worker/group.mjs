@@ -216,7 +216,7 @@ export class Group {
       throw new Error(
         `the consumer ${this.name} was deleted, but not ${this.name}-1 and those of the other ` +
           "partitions, so only a part of the changes would be handled again: delete all of the " +
-          "worker's consumers",
+          "worker's consumers, or repeat an interrupted `mnc workers` command",
       );
     }
     this.floorSeq = this.streamState.lastSeq;

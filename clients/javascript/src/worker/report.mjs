@@ -191,6 +191,7 @@ export class Report {
     const words = failing.slice(0, MAX_LISTED).map(([seq, it]) => `${seq}=${it.errorType}`);
     if (failing.length > MAX_LISTED) words.push(`more=${failing.length - MAX_LISTED}`);
     if (failing.length && this.#allFail) words.push("all_fail=1");
+    else if (failing.some(([, it]) => it.isBlamed)) words.push("blamed=1");
     if (slow) words.push(`slow=${slow[0]} batch=${slow[1]}`);
     return words;
   }

@@ -142,17 +142,19 @@ class Report:
 
     def _trouble(self, view: View, now_s: float) -> list[str]:
         failing = [
-            f"{seq}={it.error_type}"
+            (seq, it)
             for seq, it in sorted(self._failures.items())
             if it.partition == view.partition
             and it.due_at_s <= now_s
             and (it.is_blamed or it.successes == self._successes)
         ]
-        words = failing[:_MAX_LISTED]
+        words = [f"{seq}={it.error_type}" for seq, it in failing[:_MAX_LISTED]]
         if len(failing) > _MAX_LISTED:
             words.append(f"more={len(failing) - _MAX_LISTED}")
         if failing and self._all_fail:
             words.append("all_fail=1")
+        elif any(it.is_blamed for _, it in failing):
+            words.append("blamed=1")
         if view.slow:
             words.append(f"slow={view.slow[0]} batch={view.slow[1]}")
         return words
