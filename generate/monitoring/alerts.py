@@ -48,6 +48,22 @@ def _problems(severity: str) -> str:
     )
 
 
+def _warnings() -> str:
+    """Like `_problems`, but a worker's alert keeps its first code until the worker keeps up.
+
+    A crash loop alternates between the codes, and each new label would restart the alert's `for`.
+    """
+    codes = 'code=~"consumer_(stuck|stopped|slow)"'
+    reported, labels = f"mnc_problem_subjects{{{codes}}}", "namespace, code, subject"
+    continued = (
+        f'max by ({labels}) (ALERTS{{alertname="MncProblem", {codes}}}) '
+        f"and on (namespace, subject) max_over_time({reported}[2m])"
+    )
+    new = f"topk by (namespace, subject) (1, max by ({labels}) ({reported}))"
+    others = f"({_problems('warning')}) unless on ({labels}) {reported}"
+    return f"(({continued}) or on (namespace, subject) {new}) or ({others})"
+
+
 _PROBLEM = "{{ $labels.code }}{{ if $labels.subject }} of {{ $labels.subject }}{{ end }}"
 _SEE_STATUS = "`mnc status` and the web UI show what is affected, the cause and the remedy."
 
@@ -63,7 +79,7 @@ ALERTS: Sequence[Alert] = (
     Alert(
         name="MncProblem",
         severity="warning",
-        expr=_problems("warning"),
+        expr=_warnings(),
         lasting="15m",  # longer than a rolling restart
         summary=f"mnc reports the problem {_PROBLEM}",
         description=_SEE_STATUS,

@@ -20,8 +20,12 @@ spec:
           what is affected, the cause and the remedy.
         runbook_url: docs/operations.md#mnccriticalproblem
     - alert: MncProblem
-      expr: max by (namespace, code, subject) (mnc_problem_subjects{severity="warning"}) or on (namespace,
-        code) max by (namespace, code) (mnc_problems{severity="warning"}) > 0
+      expr: ((max by (namespace, code, subject) (ALERTS{alertname="MncProblem", code=~"consumer_(stuck|stopped|slow)"})
+        and on (namespace, subject) max_over_time(mnc_problem_subjects{code=~"consumer_(stuck|stopped|slow)"}[2m]))
+        or on (namespace, subject) topk by (namespace, subject) (1, max by (namespace, code, subject)
+        (mnc_problem_subjects{code=~"consumer_(stuck|stopped|slow)"}))) or ((max by (namespace, code,
+        subject) (mnc_problem_subjects{severity="warning"}) or on (namespace, code) max by (namespace,
+        code) (mnc_problems{severity="warning"}) > 0) unless on (namespace, code, subject) mnc_problem_subjects{code=~"consumer_(stuck|stopped|slow)"})
       for: 15m
       labels:
         severity: warning

@@ -517,6 +517,30 @@ async def test_the_dashboard_shows_the_totals_of_all_instances(tmp_path):
     _evaluate([test], tmp_path)
 
 
+def test_a_worker_that_does_not_keep_up_has_one_alert_whatever_its_problem_is_called(tmp_path):
+    """A crash loop changes the code every few minutes, and instances can disagree about it."""
+
+    def problem(code, values, worker="mailer", pod="a"):
+        labels = f'code="consumer_{code}", severity="warning", pod="{pod}"'
+        named = _series(f'{labels}, subject="{worker}"', problem_subjects=values)
+        return named | _series(labels, problems=values)
+
+    loop = problem("stopped", "1x13 stale _x5 " * 8) | problem("stuck", "_x14 1x1 stale _x3 " * 8)
+    change = problem("slow", "1x80 stale") | problem("stopped", "_x81 1x200")
+    tests = []
+    for about, series, counts in (
+        ("a crash loop", loop, {14: 0, **dict.fromkeys(range(16, 39), 1), 43: 0}),
+        ("a slow worker stops", change, {16: 1, 25: 1, 50: 1}),
+        ("two views", problem("slow", "1x99") | problem("stuck", "1x99", pod="b"), {20: 1}),
+        ("two workers", problem("slow", "1x99") | problem("slow", "1x99", "other"), {20: 2}),
+        ("a long deploy", problem("stopped", "1x40 stale"), {15: 0, 16: 0}),
+    ):
+        tests.append(_promtool_test("MncProblem", _SILENT, about, "1m", series))
+        for minute, count in counts.items():
+            _expect(tests[-1], "MncProblem", minute, count=count)
+    _evaluate(tests, tmp_path)
+
+
 def _evaluate(cases, tmp_path):
     promtool = require_program("promtool")
     (tmp_path / "rules.yaml").write_text((FOLDER / "rules.yaml").read_text())
