@@ -169,14 +169,20 @@ class Kind(Enum):
     CONSUMER_STUCK = _Definition(
         "warning",
         "a worker or another durable consumer hasn't got past a change for a minute",
-        "see the change with `mnc workers show NAME`; fix the handler, or run "
-        "`mnc workers skip NAME`",
+        "find the cause in its log, and with `mnc workers show NAME`",
         "commands.md#skip-a-change",
     )
     CONSUMER_STOPPED = _Definition(
         "warning",
         "changes wait for a worker or another durable consumer that is not running",
         "start or restart its service, or run `mnc workers remove NAME` if it is abandoned",
+        "commands.md#manage-workers",
+    )
+    CONSUMER_SLOW = _Definition(
+        "warning",
+        "a worker is more than a minute behind, and isn't catching up",
+        "check its log for failures and restarts; otherwise raise its concurrency or its batch "
+        "size, or speed up its handler",
         "commands.md#manage-workers",
     )
     CONSUMER_AT_RISK = _Definition(
@@ -260,8 +266,9 @@ class Kind(Enum):
         "events were removed before a durable consumer acknowledged them",
         "start or fix the consumer's service, and then run `mnc rewind` for its collections, with "
         "the start of the loss as --to; alternatively, run `mnc snapshot`, which doesn't "
-        "republish deletes, or `mnc dismiss` to accept the loss; `mnc workers remove` deletes an "
-        "abandoned consumer",
+        "republish deletes, or `mnc dismiss` to accept the loss; a rewind or a snapshot also "
+        "reaches the collections' other consumers; `mnc workers remove` deletes an abandoned "
+        "consumer",
         _CONSUMERS,
     )
     DEAD_LETTERS = _Definition(

@@ -151,6 +151,19 @@ async def test_deleting_an_unacknowledged_event_is_reported_as_a_loss_for_its_co
     assert await stream.look() == {"stuck": "consumer_lost_events"}
 
 
+async def test_a_consumer_that_does_not_answer_keeps_no_pass_from_ending(stream, monkeypatch):
+    """NATS lists the temporary consumers of a dead server as missing for minutes."""
+    page = ConsumerLister.page
+
+    async def with_silent(lister, offset):
+        return (await page(lister, offset))._replace(silent=["temporary"])
+
+    monkeypatch.setattr(ConsumerLister, "page", with_silent)
+    await stream.add("mailer", "users")
+    await stream.look()
+    assert (stream.watch.passes, stream.watch.silent) == (2, ["temporary"])
+
+
 async def test_a_temporary_consumer_of_mnc_itself_does_not_trigger_a_consumer_listing(
     stream, monkeypatch
 ):

@@ -22,6 +22,7 @@ from mnc.cli.collection_arguments import has_existed, named_collections
 from mnc.cli.command_settings import command_settings
 from mnc.cli.console import EscapingConsole
 from mnc.cli.output import print_json, print_line, tell
+from mnc.cli.recipients import name_recipients
 from mnc.config import Settings
 from mnc.errors import CheckpointRefusedError, CheckpointUnavailableError, MncError
 from mnc.json_text import to_json
@@ -79,6 +80,8 @@ class Request:
     """The word to print when the request is complete."""
     counts_documents: bool = False
     """Whether to report how many documents were published, too."""
+    republishes: bool = False
+    """Whether to name the workers that will receive the request's messages."""
     needs_idle: bool = False
     """Whether to reject the request while a snapshot or a rewind is in progress."""
     no_checkpoint: Callable[[str, str], CheckpointRefusedError] = unwatched
@@ -170,6 +173,8 @@ async def store_and_wait(
             state = await requests.state(namespace)
             if state is not None and state.is_paused and not request.is_done(state):
                 tell(f"{name} is paused, so this waits for `mnc resume`")
+        if request.republishes:  # only now, because a delay would shorten `mnc rewind --ago`
+            await name_recipients(settings, namespaces)
         deadline = trio.current_time() + wait_s
         for namespace in namespaces:
             name = settings.key_of(namespace)

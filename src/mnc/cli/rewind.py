@@ -59,7 +59,9 @@ def rewind(
             raise click.BadParameter("the time is in the future, or before 1970", param_hint="--to")
         to = max(to, _EPOCH)
     store = partial(MongoRequests.rewind, to=to or ago or timedelta())
-    request = Request(store=store, is_done=_is_rewound, done="published again", needs_idle=True)
+    request = Request(
+        store=store, is_done=_is_rewound, done="published again", republishes=True, needs_idle=True
+    )
     submit(collections, request, no_wait=no_wait, as_json=as_json)
 
 

@@ -2,6 +2,7 @@
 
 import math
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final, TypeVar
 
@@ -9,14 +10,19 @@ import click
 import trio
 
 from mnc.cli.nats_connection import connected_stream
+from mnc.cli.output import tell
 from mnc.config import Settings
-from mnc.errors import NatsUnavailableError
+from mnc.errors import NatsRefusedError
 from mnc.formatting import format_names
+from mnc.model import StreamSeq
 from mnc.nats.connection.stream_api import StreamApi, StreamMessage
 from mnc.nats.read.durable_consumers import ConsumerLister, ListedConsumer
 from mnc.nats.read.lookup import MessageLookup
 from mnc.service.health.consumer_watch import ConsumerWatch
+from mnc.workers.layout import possible_workers
 from mnc.workers.progress import Worker
+from mnc.workers.requests import require_answers, silence_error
+from mnc.workers.skipping import not_held_error
 
 _Result = TypeVar("_Result")
 
@@ -45,12 +51,20 @@ class WorkerLookup:
         return trio.run(connected)
 
     def all(self) -> Sequence[Worker]:
-        """Return all workers, the worst of each stream first."""
-        return [it for stream in self.streams for it in self.run(stream, self._observe)]
+        """Return the workers whose consumers all answer, the worst of each stream first."""
+        workers, silent = self._find()
+        unknown = {name for it in silent for name in possible_workers(it)}
+        workers = [it for it in workers if it.name not in unknown]
+        if silent and not workers:
+            raise silence_error(silent)
+        if silent:
+            tell(f"the list may be incomplete, because {silence_error(silent).message}")
+        return workers
 
     def named(self, name: str) -> Worker:
         """Return one worker. Raises UsageError unless exactly one has this name."""
-        workers = self.all()
+        workers, silent = self._find()
+        require_answers(name, silent)
         found = [it for it in workers if it.name == name]
         if not found:
             known = format_names(sorted(it.name for it in workers)) or "none"
@@ -59,36 +73,53 @@ class WorkerLookup:
             raise click.UsageError(f"several streams have a worker {name!r}; pass --stream")
         return found[0]
 
-    async def _observe(self, api: StreamApi) -> Sequence[Worker]:
-        if len(self.streams) > 1 and await api.info() is None:
-            return ()
+    def _find(self) -> tuple[Sequence[Worker], Sequence[str]]:
+        """Return the workers, and the names of the consumers that don't answer."""
+        watches = [self.run(stream, self._observe) for stream in self.streams]
+        workers = [it for watch in watches for it in watch.workers]
+        return workers, [it for watch in watches for it in watch.silent]
+
+    async def _observe(self, api: StreamApi) -> ConsumerWatch:
         lister, subjects = ConsumerLister(api), self.settings.subjects_of(api.stream)
         watch = ConsumerWatch(MessageLookup(api), lister, subjects, search_s=math.inf)
-        for passes in range(2):
-            await trio.sleep(_OBSERVED_S if watch.workers else 0)
+        if len(self.streams) > 1 and await api.info() is None:
+            return watch
+        listed, silent = await lister.all()  # the watch would tolerate a denial
+        for passes in range(2 if silent or any(it.is_durable for it in listed) else 0):
+            await trio.sleep(_OBSERVED_S if passes else 0)
             while watch.passes == passes:
-                # The watch would tolerate both a denial and an incomplete list.
-                listed, silent = await lister.all()
-                if silent:
-                    raise NatsUnavailableError(
-                        f"these consumers don't answer: {format_names(silent)}",
-                        remedy="start the missing NATS servers",
-                    )
                 await watch.look(await api.leader_info(), None)
                 if watch.count is None:
                     raise click.ClickException(next(watch.problems()).sentence)
-                if watch.count == 0 and not any(it.is_durable for it in listed):
-                    break
-        return watch.workers
+        return watch
+
+
+async def held_changes(
+    api: StreamApi, worker: Worker, seqs: Sequence[int]
+) -> Sequence[tuple[ListedConsumer, StreamMessage]]:
+    """Return these changes with their consumers. Raises NatsRefusedError if one isn't held."""
+    lookup, found = MessageLookup(api), []
+    for seq in seqs:
+        event = await lookup.at(StreamSeq(seq))
+        holders = (it for it in worker.consumers if it.may_hold(seq))
+        # Every partition holds a drop, but the first one handles it.
+        consumer = next((it for it in holders if event and it.receives(event.subject)), None)
+        if event is None or consumer is None:
+            raise not_held_error(worker.name, seq)
+        found.append((consumer, await lookup.whole(event) or event))
+    return found
 
 
 async def oldest_change(
     api: StreamApi, worker: Worker
 ) -> tuple[ListedConsumer, StreamMessage] | None:
-    """Return the oldest change that a partition holds, or else the oldest that waits, or None.
+    """Return the oldest change that fails, or else that is held, or else that waits, or None.
 
     Unlike the service, this searches from the ack floor at any cost, because it must be exact.
     """
+    if failing := worker.report.failing:
+        with suppress(NatsRefusedError):  # the stream may have removed it
+            return (await held_changes(api, worker, [min(failing)]))[0]
     lookup = MessageLookup(api)
     held = [it.consumer for it in worker.partitions if it.is_held]
     found = [

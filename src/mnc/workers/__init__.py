@@ -6,7 +6,11 @@ consumer is treated as a worker with one partition.
 | Module | Job |
 | --- | --- |
 | `layout` | reads and writes what a worker's consumers note about it |
+| `audience` | decides which collections a worker reads |
+| `report` | reads what the replicas report about failing changes |
+| `pace` | tells losing ground from catching up |
 | `progress` | derives a worker's state and its losses from successive listings |
+| `skipping` | decides which changes may be skipped |
 | `restart` | finds out what a new start would skip or repeat |
-| `requests` | skips a change, and deletes or replaces consumers |
+| `requests` | skips changes, and deletes or replaces consumers |
 """

@@ -3,54 +3,77 @@
 All functions raise NatsError.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
+from operator import attrgetter
 from typing import Any, Final
 
 import trio
 
-from mnc.errors import NatsError, NatsRefusedError
+from mnc.errors import NatsError, NatsRefusedError, NatsUnavailableError
+from mnc.formatting import format_names
 from mnc.json_text import to_json
 from mnc.nats.connection.failures import error_code, parse_reply, raise_error
 from mnc.nats.connection.stream_api import ANSWER_TIMEOUT_S, StreamApi
 from mnc.nats.read.durable_consumers import ConsumerLister, ListedConsumer
-from mnc.workers.layout import is_worker, worker_name
+from mnc.workers.layout import is_worker, possible_workers, worker_name
+from mnc.workers.skipping import not_held_error
 
 _NO_CONSUMER: Final = 10014
 _ATTEMPTS: Final = 3
 
 
-async def skip(api: StreamApi, consumer: ListedConsumer, stream_seq: int) -> None:
-    """End the deliveries of a consumer's oldest unacknowledged message."""
-
-    async def is_still_held() -> bool:
-        listed, silent = await ConsumerLister(api).all()
-        seen = consumer.name, consumer.created, consumer.acknowledged
-        return consumer.name in silent or seen in {
-            (it.name, it.created, it.acknowledged) for it in listed
-        }
-
-    if not await is_still_held():
-        raise NatsRefusedError(
-            f"{consumer.name} has moved on from the change that you wanted to skip, so nothing "
-            "was skipped"
+async def skip(api: StreamApi, name: str, changes: Mapping[int, ListedConsumer]) -> None:
+    """End the deliveries of a worker's messages, given by sequence number with their consumers."""
+    before = await _list_for(api, name)
+    for seq, consumer in changes.items():
+        now = before.get(consumer.name)
+        if not (now and now.created == consumer.created and now.may_hold(seq)):
+            raise not_held_error(name, seq)
+    for seq, consumer in changes.items():
+        delivery = before[consumer.name].acknowledged + 1
+        subject = f"$JS.ACK.{api.stream}.{consumer.name}.1.{seq}.{delivery}.0.0"
+        await api.session.request(
+            subject, b"+TERM", timeout_s=ANSWER_TIMEOUT_S, ends_if_denied=True
         )
-    subject = f"$JS.ACK.{api.stream}.{consumer.name}.1.{stream_seq}.{consumer.acknowledged + 1}.0.0"
-    await api.session.request(subject, b"+TERM", timeout_s=ANSWER_TIMEOUT_S, ends_if_denied=True)
     # NATS also confirms the request for a message that wasn't pending.
+    counters = attrgetter("done_seq", "unacknowledged", "delivered_seq")
+    names = {it.name for it in changes.values()}
     for _ in range(_ATTEMPTS):
-        if not await is_still_held():
+        after = await _list_for(api, name)
+        if all(counters(after[it]) != counters(before[it]) for it in names & after.keys()):
             return
         await trio.sleep(1)
     raise NatsRefusedError(
-        f"NATS confirmed the request to skip message {stream_seq}, but {consumer.name} has not "
-        "moved past that message",
+        f"NATS confirmed the request, but a consumer of {name} holds as many changes as before, so "
+        "the change may already have been handled or skipped",
         remedy="check the worker again with `mnc workers show`",
     )
 
 
-async def remove(api: StreamApi, consumers: Sequence[ListedConsumer]) -> None:
+async def _list_for(api: StreamApi, name: str) -> Mapping[str, ListedConsumer]:
+    listed, silent = await ConsumerLister(api).all()
+    require_answers(name, silent)
+    return {it.name: it for it in listed}
+
+
+def require_answers(name: str, silent: Sequence[str]) -> None:
+    """Raise NatsUnavailableError if one of the `silent` consumers may belong to this worker."""
+    if own := [it for it in silent if name in possible_workers(it)]:
+        raise silence_error(own)
+
+
+def silence_error(names: Sequence[str]) -> NatsUnavailableError:
+    """Return the error for consumers that a listing lacks."""
+    return NatsUnavailableError(
+        f"these consumers don't answer: {format_names(names)}",
+        remedy="start the missing NATS servers",
+    )
+
+
+async def remove(api: StreamApi, names: Iterable[str]) -> None:
     """Delete consumers, the first one first: replicas would recreate the others beside it."""
-    for name in sorted(it.name for it in consumers):
+    for name in sorted(names):
         await _ask(api, "DELETE", name)
 
 
@@ -63,7 +86,8 @@ async def replace(
     """
     name, new_names = worker_name(old[0]), {it["name"] for it in configs}
     seen = {it.name: it.deliveries for it in old}
-    for it in (await ConsumerLister(api).all())[0]:
+    listed = await _list_for(api, name)
+    for it in listed.values():
         if it.name in seen and (it.has_receiver or it.deliveries != seen[it.name]):
             raise running_error(name)
         if it.name in new_names and it.name not in seen:
@@ -74,6 +98,15 @@ async def replace(
     # This changes nothing, but fails before the first deletion if a permission is missing.
     await _ask(api, "CREATE", old[0].name, old[0].config)
     with trio.CancelScope(shield=True):
+        obsolete = {*seen}
+        if is_worker(old[0]) and (second := f"{name}-1") not in listed:
+            # If this process is killed while the first consumer is missing, the second one keeps
+            # the position, and keeps replicas from starting as a new worker.
+            spare = {**configs[:2][-1], "name": second, "durable_name": second}
+            with suppress(NatsRefusedError):  # the stream may have no room for it
+                await _ask(api, "DELETE", second)  # a check of the permission
+                await _ask(api, "CREATE", second, spare)
+                obsolete.add(second)
         for config in configs:
             await _ask(api, "DELETE", config["name"])
             try:
@@ -86,7 +119,7 @@ async def replace(
                     remedy=f"repeat the command; if {name} no longer exists, create it with "
                     f"{config['opt_start_seq']} as {how}",
                 ) from error
-        await remove(api, [it for it in old if it.name not in new_names])
+        await remove(api, obsolete - new_names)
 
 
 def running_error(name: str) -> NatsRefusedError:

@@ -1,7 +1,10 @@
 """`mnc workers` repairs real workers, and first shows which changes they will skip or repeat."""
 
 import json
+import subprocess
+import sys
 from datetime import UTC, datetime
+from signal import SIGHUP, SIGINT, SIGKILL, SIGTERM
 
 import pytest
 from tests.support.jetstream import ask_jetstream
@@ -50,11 +53,15 @@ def test_the_skip_command_skips_only_the_change_that_the_worker_is_stuck_on(
 
         def stuck_on():
             shown = json.loads(deployment.run("workers", "show", "mailer", "--json").stdout)
-            return shown["state"] == "stuck" and shown["change"]
+            return shown["state"] == "stuck" and shown["failing"] and shown["change"]
 
         change = wait_until(stuck_on, timeout_s=60, what="the stuck worker")
         assert (change["operation"], change["id"]) == ("insert", "bad")
         assert "nothing was changed" in _run(deployment, "skip", "mailer", exit_code=1)
+        another = "--sequence", str(change["sequence"] - 1)
+        assert "nothing was skipped" in _run(
+            deployment, "skip", "mailer", *another, "-y", exit_code=1
+        )
         assert "bad" not in worker.handled
         assert "the insert of the document bad" in _run(deployment, "skip", "mailer", "-y")
         worker.wait_for(["bad", *range(9)])
@@ -95,6 +102,50 @@ def test_the_workers_command_can_restart_repartition_and_remove_a_worker(deploy)
     assert "removed 3 consumers" in _run(deployment, "remove", "mailer", "-y")
     left = ask_jetstream(deployment.nats_url, f"CONSUMER.NAMES.{deployment.stream}", None)
     assert "mailer" not in str(left)
+
+
+def test_a_restart_counts_the_unhandled_changes_of_the_slowest_partition(deploy):
+    """Otherwise it would announce fewer skipped changes than the worker loses."""
+    deployment = deploy(collections=("users",), **_partitions(2))
+    _publish(deployment, deployment.start_ready(), ["first"])
+    with RunningWorker(deployment) as worker:
+        # The ids 0 to 3 share one partition, and 4 is in the other.
+        deployment.db.users.insert_many([{"_id": 0, "poison": 1}, {"_id": 1}, {"_id": 4}])
+        worker.wait_for(["first", 4])
+    said = _run(deployment, "restart", "mailer", "--from", "now", "-y")
+    assert "repeat 0 changes and skip 2" in said
+
+
+_INTERRUPTED = """
+import os, sys
+from mnc.cli.workers import workers
+from mnc.workers import requests
+
+async def ask_and_signal(api, *request, ask=requests._ask):
+    await ask(api, *request)
+    for number in sys.argv[1:] if request == ("DELETE", "mailer") else ():
+        os.kill(os.getpid(), int(number))
+
+requests._ask = ask_and_signal
+workers(["restart", "mailer", "--from", "start", "-y"])
+"""
+
+
+def test_an_interrupted_restart_does_not_lose_the_worker(deploy):
+    """A worker without consumers would start afresh, and with `from_now` skip its backlog.
+
+    The signals arrive just after the deletion. A killed command can be repeated, and the other
+    signals don't stop it.
+    """
+    deployment = deploy(collections=("users",))
+    _publish(deployment, deployment.start_ready(), range(3))
+    with RunningWorker(deployment, from_now=True):
+        pass
+    for signals, exit_code in (([SIGKILL], -SIGKILL), ([SIGINT, SIGTERM, SIGHUP], 0)):
+        command = [sys.executable, "-c", _INTERRUPTED, *map(str, signals)]
+        assert subprocess.call(command, env=deployment.settings, timeout=90) == exit_code
+    row = json.loads(_run(deployment, "--json"))
+    assert (row["partitions"], row["backlog"]) == (1, 3)
 
 
 def test_restarting_a_worker_keeps_its_consumer_if_the_nats_user_may_not_recreate_it(
@@ -141,5 +192,10 @@ def test_a_worker_that_cannot_be_repartitioned_gets_its_changes_by_a_restart_and
     _run(deployment, "restart", "mailer", "--from", "now", "-y")
     rewound = deployment.run("rewind", "users", "--to", f"{stopped_at:%FT%TZ}")
     assert rewound.returncode == 0, rewound.stderr
+    assert "will receive the messages: mailer" in rewound.stderr
+    assert (
+        "will receive the messages: mailer"
+        in deployment.run("snapshot", "users", "--where", '{"_id": 0}').stderr
+    )
     with RunningWorker(deployment) as worker:
         worker.wait_for(["old subject", "new subject"])

@@ -17,10 +17,16 @@ def stamp(at_s):
     return datetime.fromtimestamp(at_s, UTC).isoformat()
 
 
+def reported(words, *, at_s, pin="p", deliveries=0):
+    """Return the argument of `listed` for a replica's note."""
+    return {"report": f"{words} pin={pin} at={stamp(at_s)} deliveries={deliveries}"}
+
+
 def listed(at_s=0, *, name="mailer", floor=0, held=0, waiting=0, **facts):
     """Return a consumer that has acknowledged `floor` messages, and has delivered `held` more."""
     get = facts.get
-    notes = {"mnc.worker": "mailer", "mnc.collection": "users", "mnc.report": get("report", "")}
+    notes = {"mnc.worker": "mailer", "mnc.collection": "users"}
+    notes |= {"mnc.report": facts["report"]} if "report" in facts else {}
     config = {
         "ack_policy": "explicit",
         "ack_wait": get("ack_wait_s", 30) * 10**9,

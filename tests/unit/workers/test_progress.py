@@ -1,10 +1,15 @@
 """The state and the problems of a worker, which decide who gets paged."""
 
+from bisect import bisect
+from itertools import groupby
+
 import pytest
-from tests.unit.workers.listings import DAY_S, glance, watch
+from tests.unit.workers.listings import DAY_S, glance, reported, watch
 
 _SERIAL = {"window": 1, "pin": "", "held": 1}
 _IDLE = {"pulls": 0, "floor": 1, "waiting": 5}
+_LIMIT = {"held": 1, "report": "limit=300"}
+_LONG_CALL = _SERIAL | _LIMIT | {"pulls": 0}
 
 _STANDSTILLS = {
     "nothing waits": (900, [{}], "caught up"),
@@ -19,6 +24,21 @@ _STANDSTILLS = {
     "a change is held within ack_wait": (500, [{"held": 1, "ack_wait_s": 600}], "working"),
     "a serial handler hangs": (90, [_SERIAL | {"pulls": 0}], "not running, stopped"),
     "one partition hangs": (90, [{}, _SERIAL | {"pulls": 0}], "stuck, stuck"),
+    "a batch is filling": (350, [_LIMIT], "working"),
+    "a batch is overdue": (370, [_LIMIT], "stuck, stuck"),
+    "a worker with a time limit is killed": (90, [_LIMIT | {"pulls": 0}], "not running, stopped"),
+    "a serial call is within its timeout": (290, [_LONG_CALL], "working"),
+    "a partition's call is within its timeout": (290, [{}, _LONG_CALL], "working"),
+    "a failure needs no patience": (
+        70,
+        [_LIMIT | reported("limit=300 1=E", at_s=60)],
+        "stuck, stuck",
+    ),
+    "a serial handler is known to hang": (
+        90,
+        [_LONG_CALL | reported("slow=1", at_s=60, pin="")],
+        "stuck, stuck",
+    ),
 }
 
 
@@ -32,6 +52,77 @@ def test_the_service_and_the_command_agree_on_a_worker_that_stands_still(at_s, p
     """The service has watched all along, whereas `mnc workers` looks twice."""
     *_, watched = watch([0, 10, 20, at_s], *(lambda _, it=it: it for it in partitions))
     assert (_verdict(watched), _verdict(glance(at_s, *partitions))) == (verdict, verdict)
+
+
+def test_the_command_times_a_long_call_from_the_previous_one_if_the_backlog_is_old():
+    assert glance(9000, _LIMIT | {"floor": 1, "acknowledged_s": 8800}).state == "working"
+
+
+def _flow(written, handled, **facts):
+    """Return a partition, given how many changes were written and handled until each second."""
+
+    def facts_at(at_s):
+        floor = min(handled(at_s), written(at_s))
+        stored_s = bisect(range(at_s), floor, key=written)
+        return facts | {"floor": floor, "waiting": written(at_s) - floor, "stored_s": stored_s}
+
+    return facts_at
+
+
+_SLOW = ["working", "working, slow"]
+_HOURS = {
+    "it keeps up": (_flow(lambda s: 5 * s + 9, lambda s: 5 * s), ["working"]),
+    "it is too slow": (_flow(lambda s: 5 * s + 9, lambda s: s), _SLOW),
+    "it stays far behind": (_flow(lambda s: s + 900, lambda s: s), _SLOW),
+    "it is too slow for bursts": (_flow(lambda s: 900 * (s // 300 + 1), lambda s: s), _SLOW),
+    "only the first of its brief spurts counts": (
+        _flow(lambda s: s + 9, lambda s: s // 50 * 20),
+        _SLOW * 2,
+    ),
+    "it drains a bulk insert": (
+        _flow(lambda s: s + 9 + 9000 * (s > 99), lambda s: 2 * s if s > 99 else s),
+        ["working"],
+    ),
+    "it catches up in steps": (_flow(lambda s: s + 9000, lambda s: s // 40 * 80), ["working"]),
+    "it gets more concurrency": (
+        _flow(lambda s: 5 * s + 9, lambda s: max(s, 6 * s - 4500)),
+        [*_SLOW, "working"],
+    ),
+    "it writes a batch every five minutes": (
+        _flow(lambda s: s + 9, lambda s: s // 300 * 300, report="limit=300"),
+        ["working"],
+    ),
+    "a plain consumer is slow": (
+        _flow(lambda s: 5 * s + 9, lambda s: s, is_plain=True),
+        ["working"],
+    ),
+}
+
+
+@pytest.mark.parametrize(("partition", "verdicts"), _HOURS.values(), ids=_HOURS)
+def test_a_worker_is_slow_without_interruption_until_it_catches_up(partition, verdicts):
+    """Each interruption would restart the 15 minutes of the alert."""
+    found = map(_verdict, watch(range(0, 3600, 10), partition))
+    assert [verdict for verdict, _ in groupby(found)] == verdicts
+
+
+@pytest.mark.parametrize(
+    ("words", "says", "advises_skip"),
+    [
+        ("", "the cause is unknown", False),
+        ("1=KeyError blamed=1", "1 change fails with KeyError, while others succeed", True),
+        ("1=KeyError", "no other call shows whether the destination works", True),
+        ("1=A 2=B more=3 blamed=1", "5 changes fail with A, B", True),
+        ("1=A all_fail=1", "all calls fail with A, so the destination may be down", False),
+        ("slow=1 batch=2", "a batch of 2 changes hasn't returned", False),
+    ],
+)
+def test_the_remedy_for_a_stuck_worker_follows_its_report(words, says, advises_skip):
+    worker = glance(90, {"held": 2} | reported(words, at_s=80))
+    (problem,) = worker.problems()
+    assert says in problem.message
+    assert says in worker.diagnosis
+    assert ("skip" in problem.remedy) == advises_skip
 
 
 _REMOVALS = {

@@ -7,7 +7,6 @@ reads. Each instance finds the loss by itself, and records it for its own collec
 import math
 from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Final
@@ -20,10 +19,10 @@ from mnc.formatting import format_names
 from mnc.lifecycle import Lifecycles
 from mnc.model import Namespace
 from mnc.mongo.checkpoints.losses import Loss, MongoLosses
-from mnc.nats.config.subject_patterns import overlap
 from mnc.problems import Kind, Problem
 from mnc.service.health.consumer_watch import ConsumerWatch, FoundLoss, lost_events
-from mnc.workers.layout import Layout, collections_of, is_worker
+from mnc.workers.audience import collection_filter
+from mnc.workers.layout import possible_workers
 
 _PASSES_UNTIL_REMOVED: Final = 3
 """A consumer's losses end with it. But a restart deletes it for a moment, which must not count."""
@@ -61,11 +60,13 @@ class ConsumerLosses:
             recorded = await self.store.in_streams([self._stream], self.selections.value)
             by_name = await self._by_name(recorded)
         self.problems = [self._problem(*it) for it in by_name.items()]
+        watch.recorded = {*by_name}
         for name, loss in found.items():
             loss.is_foreign = name not in by_name
             if not loss.is_foreign and watch.losses.get(name) is loss:
                 del watch.losses[name]
         absent = by_name.keys() - {it.name for it in watch.workers}
+        absent.difference_update(*map(possible_workers, watch.silent))
         self._absent_since = {it: self._absent_since.get(it, watch.passes) for it in absent}
         for name, since in self._absent_since.items():
             if watch.passes >= since + _PASSES_UNTIL_REMOVED:
@@ -115,18 +116,5 @@ class ConsumerLosses:
         # The first event's collection may have no owner, or one that has only just started.
         if (parts := subjects.read(loss.first.subject)) and isinstance(parts.collection, str):
             candidates.insert(0, settings.namespace_of(parts.collection))
-        filters, selected = Layout.of(loss.consumer).wildcards, self.selections.value
-        if is_worker(loss.consumer) and filters == [f"{self._stream}.>"]:
-            with suppress(ValueError):
-                entries = collections_of(loss.consumer, subjects)
-                selected = Selections.of(entries, home=settings.mongo_database)
-        return {
-            it: None
-            async for it in in_turns(candidates)
-            if selected.wants(it)
-            and self.selections.value.wants(it)
-            and settings.stream_of(it) == self._stream
-            and any(
-                overlap(one, other) for one in subjects.of(settings.key_of(it)) for other in filters
-            )
-        }
+        reads, watched = collection_filter(loss.consumer, settings, subjects), self.selections.value
+        return {it: None async for it in in_turns(candidates) if watched.wants(it) and reads(it)}

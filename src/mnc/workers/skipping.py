@@ -1,0 +1,75 @@
+"""Decide which changes `mnc workers skip` may drop. Pure.
+
+A skipped change is lost to its worker. So the command only picks a change that is known to fail,
+and none while the destination may be down. Any other change needs its sequence number.
+"""
+
+from collections.abc import Sequence
+from typing import Final
+
+from mnc.errors import NatsRefusedError
+from mnc.workers.layout import is_worker
+from mnc.workers.progress import Worker
+from mnc.workers.report import NOTE
+
+_ATTEMPTS, _ATTEMPTS_S = 6, 30
+"""Fewer deliveries may be due to deploys, and a replica that can report has done so by then."""
+
+_NAME_IT: Final = "find the failing message's number in the worker's log, and pass it as --sequence"
+
+
+def choose_changes(
+    worker: Worker, oldest_seq: int, *, named: Sequence[int] = (), takes_all: bool = False
+) -> Sequence[int]:
+    """Return the sequence numbers to skip, the oldest first. Raises NatsRefusedError for none.
+
+    `oldest_seq` is the oldest change that the worker holds, and `named` has the operator's choice.
+    """
+    report = worker.report
+    for seq in named:
+        # With the ack policy `all`, skipping a later change would take the earlier ones with it.
+        is_held = any(it.may_hold(seq) and it.ack_policy == "explicit" for it in worker.consumers)
+        if not (is_held or seq == oldest_seq):
+            raise not_held_error(worker.name, seq)
+    if named:
+        return sorted({*named})
+    if report.suggests_outage:
+        raise _refusal(
+            report.trouble,
+            "check the worker's log; if the changes themselves are at fault, pass --sequence "
+            + ",".join(map(str, report.failing)),
+        )
+    if report.failing:
+        return [*report.failing][: None if takes_all else 1]
+    if report.slow_call and report.slow_call[1] > 1:
+        raise _refusal(
+            f"{report.trouble}, and any of them may be the cause",
+            f"give the worker a timeout, so that it isolates that change, or {_NAME_IT}",
+        )
+    if not _is_redelivered_alone(worker):
+        raise _refusal(report.trouble or "mnc doesn't know which change fails, if any", _NAME_IT)
+    return [oldest_seq]
+
+
+def _is_redelivered_alone(worker: Worker) -> bool:
+    """Return whether the counters single out a change of a client that doesn't report."""
+    held = [it for it in worker.partitions if it.is_held]
+    if len(held) != 1 or any(NOTE in it.metadata for it in worker.consumers):
+        return False
+    consumer = held[0].consumer
+    if not is_worker(consumer):
+        return consumer.unacknowledged == consumer.redelivered == 1
+    attempts = consumer.deliveries - consumer.acknowledged
+    return consumer.window == 1 and attempts >= _ATTEMPTS and held[0].age_s >= _ATTEMPTS_S
+
+
+def not_held_error(name: str, seq: int) -> NatsRefusedError:
+    """Return the error for a change that a worker has passed, or hasn't received."""
+    return _refusal(
+        f"{name} has no unacknowledged change with the sequence number {seq}",
+        "check the worker again with `mnc workers show`",
+    )
+
+
+def _refusal(why: str, remedy: str) -> NatsRefusedError:
+    return NatsRefusedError(f"nothing was skipped: {why}", remedy=remedy)
