@@ -4,6 +4,7 @@ import json
 import re
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from typing import NamedTuple
 
 from tests.injection import proxy
@@ -289,6 +290,101 @@ def worker_stuck_on_a_poison_change(scene):
     worker.wait_for(range(20))
 
 
+_POISON = {"failures": 10**6}
+
+
+def _write_around(scene, *bad):
+    """Write documents between good ones, in one transaction so that they can share a batch."""
+    documents = [{"_id": "before"}, *bad, {"_id": "after"}]
+    with scene.deployment.client.start_session() as session, session.start_transaction():
+        scene.db.users.insert_many(documents, session=session)
+
+
+def _wait_for_good_changes(services):
+    services.reach("handled", key="before").reach("handled", key="after")
+
+
+@incident("consumer_stuck", "3 changes fail with", is_in_ci=True)
+def workers_with_several_poison_changes_in_a_batch(scene):
+    services = scene.start_with_workers(concurrency=4, batchSize=10, ackWaitMs=12_000)
+    _write_around(scene, *({"_id": f"bad{it}", **_POISON} for it in range(3)))
+    stop = scene.repeat(lambda: scene.db.users.insert_one({}), every_s=1)
+    scene.wait_for_diagnosis(services, "3 changes fail with .*, while others succeed")
+    yield
+    for each in services:
+        # A replica that has stalled needs a moment to report again.
+        skip = partial(scene.deployment.run, "workers", "skip", each.name, "--all", "--yes")
+        listed = wait_until(lambda skip=skip: skip().stdout, timeout_s=90, what="the skip")
+        assert re.findall(r"document (\w+)", listed) == ["bad0", "bad1", "bad2"]
+    stop()
+    _wait_for_good_changes(services)
+
+
+@incident("consumer_stuck", "repair its destination")
+def workers_whose_destination_is_down(scene):
+    services = scene.start_with_workers(concurrency=4)
+    (outage := scene.folder / "outage").touch()
+    scene.db.users.insert_many({"_id": it, "outage": str(outage)} for it in ("before", "after"))
+    scene.wait_for_diagnosis(services, "all calls fail")
+    yield
+    for each in services:
+        assert "--sequence" in scene.refusal("workers", "skip", each.name, "--all", "--yes")
+    outage.unlink()
+    _wait_for_good_changes(services)
+
+
+@incident("consumer_stuck", "with a timeout")
+def workers_whose_batch_hangs(scene):
+    services = scene.start_with_workers(batchSize=10)
+    _write_around(scene, {"_id": "bad", "gate": str(scene.folder / "never")})
+    scene.wait_for_diagnosis(services, "hasn't returned")
+    yield
+    for each in services:
+        assert "--sequence" in scene.refusal("workers", "skip", each.name, "--yes")
+        seq = each.steps("began", key="bad")[0]["sequence"]
+        scene.run("workers", "skip", each.name, "--sequence", str(seq), "--yes")
+        each.kill()
+        each.add_replica()
+    _wait_for_good_changes(services)
+
+
+@incident("consumer_stopped", "1 change fails with")
+def workers_in_a_crash_loop(scene):
+    services = scene.start_with_workers(concurrency=4, maxAttempts=2)
+    _write_around(scene, {"_id": "bad", **_POISON})
+    services.expect_exit(1).add_replicas()
+    services.expect_exit(1)
+    yield
+    for each in services:
+        assert "document bad" in scene.run("workers", "skip", each.name, "--yes").stdout
+    services.add_replicas()
+    _wait_for_good_changes(services)
+
+
+@incident("consumer_stopped", "is not running")
+def workers_that_one_change_kills(scene):
+    services = scene.start_with_workers(batchSize=10)
+    _write_around(scene, {"_id": "bad", "kills": True})
+    services.expect_exit(-9)
+    yield
+    for each in services:
+        assert "doesn't know" in scene.refusal("workers", "skip", each.name, "--yes")
+        seq = each.steps("began", key="bad")[0]["sequence"]
+        scene.run("workers", "skip", each.name, "--sequence", str(seq), "--yes")
+    services.add_replicas()
+    _wait_for_good_changes(services)
+
+
+@incident("consumer_slow", "raise its concurrency")
+def worker_that_falls_ever_further_behind(scene):
+    scene.deploy().start()
+    with RunningWorker(scene.deployment, handler_s=0.5):
+        stop = scene.repeat(lambda: scene.db.users.insert_one({}), every_s=0.1)
+        yield
+        stop()
+    _start_worker(scene)
+
+
 @incident("consumer_stopped", "worker mailer is not running")
 def worker_that_nobody_runs(scene):
     _write_for_a_stopped_worker(scene)
@@ -307,7 +403,7 @@ def stream_purged_before_the_worker_and_mnc_restart(scene):
     yield
     assert [it["partitions"] for it in scene.workers().values()] == [4]
     since = re.search(r"from (\S+Z)", scene.status()[1]["consumer_lost_events"])[1]
-    scene.run("rewind", "users", "--to", since)
+    assert "the messages: mailer" in scene.run("rewind", "users", "--to", since).stderr
     worker.wait_for(range(20))
 
 

@@ -1,6 +1,7 @@
 """A deployment to which an incident happens, and the signals that its operator sees."""
 
 import json
+import re
 import threading
 
 from tests.support.alerts import scrape
@@ -12,11 +13,12 @@ from tests.support.waiting import wait_until
 
 
 class Scene:
-    def __init__(self, deploy, start_nats, folder, cleanup):
+    def __init__(self, deploy, start_nats, folder, cleanup, request):
         self.start_nats = start_nats
         self.folder = folder
         self.cleanup = cleanup
         self._deploy = deploy
+        self._request = request
         self.deployment = self.instance = self.cluster = None
 
     # --- setting up ------------------------------------------------------------------------------
@@ -65,6 +67,13 @@ class Scene:
         self.instance = self.cluster.instances[0]
         self.settings |= {"RAFT_CLUSTER_SIZE": "3", "RAFT_CLUSTER_NAME": self.deployment.stream}
 
+    def start_with_workers(self, **options):
+        """Start an instance, and return a running worker in each language."""
+        serve = self._request.getfixturevalue("serve")  # only now, because it builds the clients
+        self.deploy(NATS_STREAM_NAME="cs").deployment.stream = "cs"
+        self.start()
+        return serve(self.nats, **options).reach("handled")
+
     # --- acting ----------------------------------------------------------------------------------
 
     def restart(self, **settings):
@@ -76,6 +85,11 @@ class Scene:
         done = self.deployment.run(*command, timeout_s=120)
         assert done.returncode == 0, done.stderr
         return done
+
+    def refusal(self, *command):
+        done = self.deployment.run(*command, timeout_s=120)
+        assert done.returncode == 1, done.stdout
+        return done.stderr
 
     def lose_oplog(self):
         """Write to another database until the oplog begins clearly after this moment."""
@@ -137,6 +151,14 @@ class Scene:
     def workers(self):
         streams = self.instance.get("/status").json()["streams"]
         return {it["name"]: it for usage in streams for it in usage["workers"]}
+
+    def wait_for_diagnosis(self, services, pattern):
+        def is_shown():
+            rows = self.workers()
+            texts = (rows.get(it.name, {}).get("diagnosis", "") for it in services)
+            return all(re.search(pattern, it) for it in texts)
+
+        wait_until(is_shown, timeout_s=90, what=pattern)
 
     def web_ui(self):
         return {it["code"] for it in self.instance.get("/page.json").json()["troubles"]}
