@@ -112,6 +112,21 @@ ROWS: Mapping[str, Sequence[Panel]] = {
             "s",
             [Level(metric="mnc_worker_oldest_change_age_seconds", by=("stream", "worker"))],
         ),
+        Panel(
+            "Failing changes",
+            "short",
+            [Level(metric="mnc_worker_failing_changes", by=("stream", "worker"))],
+        ),
+        Panel(
+            "Suspected outages",
+            "short",
+            [Level(metric="mnc_worker_outage_suspected", by=("stream", "worker"))],
+        ),
+        Panel(
+            "Given-up changes",
+            "short",
+            [Level(metric="mnc_worker_given_up_changes", by=("stream", "worker"))],
+        ),
     ),
     "Snapshots": (
         Panel(

@@ -54,7 +54,7 @@ spec:
         description: Changes don't arrive, are lost, or soon will be. `mnc status` and the web UI show what is affected, the cause and the remedy.
         runbook_url: {{ $runbooks }}#mnccriticalproblem
     - alert: MncProblem
-      expr: max by (namespace, code, subject) (mnc_problem_subjects{severity="warning"}) or on (namespace, code) max by (namespace, code) (mnc_problems{severity="warning"}) > 0
+      expr: ((max by (namespace, code, subject) (ALERTS{alertname="MncProblem", code=~"consumer_(stuck|stopped|slow)"}) and on (namespace, subject) max_over_time(mnc_problem_subjects{code=~"consumer_(stuck|stopped|slow)"}[2m])) or on (namespace, subject) topk by (namespace, subject) (1, max by (namespace, code, subject) (mnc_problem_subjects{code=~"consumer_(stuck|stopped|slow)"}))) or ((max by (namespace, code, subject) (mnc_problem_subjects{severity="warning"}) or on (namespace, code) max by (namespace, code) (mnc_problems{severity="warning"}) > 0) unless on (namespace, code, subject) mnc_problem_subjects{code=~"consumer_(stuck|stopped|slow)"})
       for: 15m
       labels:
         severity: warning

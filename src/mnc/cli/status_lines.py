@@ -129,6 +129,17 @@ def worker_section(status: Status) -> Section:
     return Section("workers", WORKER_HEADER, rows)
 
 
+def diagnosis_section(status: Status) -> Section:
+    """Return a row for each worker that is held up, or has given up changes."""
+    rows = [
+        (usage["stream"], it["name"], it["diagnosis"])
+        for usage in status.get("streams", ())
+        for it in usage.get("workers", ())
+        if it.get("diagnosis")
+    ]
+    return Section("diagnoses", ("stream", "worker", "diagnosis"), rows)
+
+
 def worker_cells(stream: str, worker: WorkerStatus) -> Sequence[str]:
     """Return the cells below WORKER_HEADER."""
     return (

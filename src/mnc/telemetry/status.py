@@ -192,6 +192,17 @@ class WorkerStatus(TypedDict):
     oldest_change_age_s: int | None
     """How long the oldest unhandled change has been in the stream; None if none is known."""
     time_left_s: int | None
+    diagnosis: NotRequired[str]
+    """What holds the worker up, and what it has given up, in words; may be empty."""
+    failing_changes: NotRequired[int | None]
+    """How many changes keep failing; None if the worker stands still, and no replica says why."""
+    error_types: NotRequired[list[str]]
+    suspects_outage: NotRequired[bool | None]
+    """Whether the destination may be down. None as for `failing_changes`."""
+    given_up_changes: NotRequired[int]
+    """As far as replicas have reported them, since the worker's consumers were created."""
+    time_limit_s: NotRequired[int | None]
+    """How long a change may wait for its batch and its call; None if that is short or unknown."""
 
 
 class StreamStatus(TypedDict):

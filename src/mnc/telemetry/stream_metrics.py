@@ -50,7 +50,7 @@ _CONSUMER_GAUGES: Final[Sequence[tuple[str, str, Callable[[ConsumerStatus], floa
     ),
 )
 
-_WORKER_GAUGES: Final[Sequence[tuple[str, str, Callable[[WorkerStatus], float]]]] = (
+_WORKER_GAUGES: Final[Sequence[tuple[str, str, Callable[[WorkerStatus], float | None]]]] = (
     (
         "mnc_worker_backlog_messages",
         "The unhandled messages of a worker with all its partitions, or of a plain consumer.",
@@ -60,6 +60,21 @@ _WORKER_GAUGES: Final[Sequence[tuple[str, str, Callable[[WorkerStatus], float]]]
         "mnc_worker_oldest_change_age_seconds",
         "How long a worker's oldest unhandled change has waited; 0 if it has none.",
         lambda worker: worker["oldest_change_age_s"] or 0,
+    ),
+    (
+        "mnc_worker_failing_changes",
+        "The changes that keep failing, as a worker's replicas report; absent if unknown.",
+        lambda worker: worker.get("failing_changes"),
+    ),
+    (
+        "mnc_worker_outage_suspected",
+        "1 if all calls of a worker fail, or one fails with a network error; absent if unknown.",
+        lambda worker: worker.get("suspects_outage"),
+    ),
+    (
+        "mnc_worker_given_up_changes",
+        "The given-up changes that a worker has reported since its consumers were created.",
+        lambda worker: worker.get("given_up_changes"),
     ),
 )
 
@@ -89,7 +104,8 @@ class StreamMetrics(Collector):
         for name, help_text, measure in _WORKER_GAUGES:
             gauge = GaugeMetricFamily(name, help_text, labels=["stream", "worker"])
             for stream, worker in workers:
-                gauge.add_metric([stream, worker["name"]], measure(worker))
+                if (value := measure(worker)) is not None:
+                    gauge.add_metric([stream, worker["name"]], value)
             yield gauge
         gauge = GaugeMetricFamily(
             "mnc_worker_state",

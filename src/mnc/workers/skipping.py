@@ -36,8 +36,8 @@ def choose_changes(
     if report.suggests_outage:
         raise _refusal(
             report.trouble,
-            "check the worker's log; if the changes themselves are at fault, pass --sequence "
-            + ",".join(map(str, report.failing)),
+            "check the worker's log; if the changes themselves are at fault, pass --sequence for "
+            f"each: {', '.join(map(str, report.failing))}",
         )
     if report.failing:
         return [*report.failing][: None if takes_all else 1]

@@ -137,6 +137,17 @@ def test_a_healthy_connector_fills_every_panel(open_tab):
             tab.screenshot(_PICTURES / "web-ui.png")
 
 
+def test_the_whole_diagnosis_of_a_worker_fits_on_a_phone(open_tab):
+    text = "all calls fail with ConnectionRefusedError, so the destination may be down; 7 given up"
+    usage = {"bytes": 1, "payload_bytes": 0, "oldest_event_age_s": 1, "full_in_s": None}
+    workers = [worker_status("mailer", "orders", "stuck", 38, 90) | {"diagnosis": text}]
+    stream = {"stream": "cs", "replicas": 1, "workers": workers, **usage}
+    with serving(FakeProbes(state={"streams": [stream]})) as url:
+        tab = open_tab(url, viewport={"width": 390, "height": 740})
+        tab.sees(text, within="#workers")
+        assert tab.overflowing("html, #workers .note") == []
+
+
 def test_every_problem_links_to_a_runbook_that_the_instance_serves(open_tab):
     state = {"troubles": [as_trouble(Problem(Kind.CONSUMER_STUCK))]}
     with serving(FakeProbes(state=state)) as url, httpx.Client(base_url=url) as client:

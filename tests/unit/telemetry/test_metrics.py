@@ -63,6 +63,9 @@ _INTERFACE = {
     "mnc_problem_subjects": ("gauge", {"code", "severity", "subject"}),
     "mnc_worker_backlog_messages": ("gauge", {"stream", "worker"}),
     "mnc_worker_oldest_change_age_seconds": ("gauge", {"stream", "worker"}),
+    "mnc_worker_failing_changes": ("gauge", {"stream", "worker"}),
+    "mnc_worker_outage_suspected": ("gauge", {"stream", "worker"}),
+    "mnc_worker_given_up_changes": ("gauge", {"stream", "worker"}),
     "mnc_worker_state": ("gauge", {"stream", "worker", "collections", "state"}),
     "mnc_problems": ("gauge", {"code", "severity"}),
     "mnc_stream_oldest_event_age_seconds": ("gauge", {"stream"}),
@@ -98,7 +101,8 @@ def _exercised():
     metrics.publish_mode.labels("cs", "chained").set_function(lambda: True)
     usage = {"bytes": 9, "payload_bytes": 0, "oldest_event_age_s": None, "full_in_s": None}
     usage["consumers"] = [{"name": "mailer", "backlog": 1, "time_left_s": None}]
-    usage["workers"] = [worker_status("mailer", "users")]
+    reported = {"failing_changes": 1, "suspects_outage": False, "given_up_changes": 0}
+    usage["workers"] = [worker_status("mailer", "users") | reported]
     metrics.problems.read_subjects = lambda: [(Kind.CONSUMER_STUCK, "mailer")]
     metrics.read_times_left = lambda: [(NAMESPACE, 60.0)]
     metrics.streams.read = lambda: [{"stream": "cs", **usage}]

@@ -1,10 +1,14 @@
 """The state and the problems of a worker, which decide who gets paged."""
 
 from bisect import bisect
+from collections import defaultdict
 from itertools import groupby
 
 import pytest
 from tests.unit.workers.listings import DAY_S, glance, reported, watch
+
+from mnc.cli.status_lines import diagnosis_section
+from mnc.telemetry.stream_metrics import StreamMetrics
 
 _SERIAL = {"window": 1, "pin": "", "held": 1}
 _IDLE = {"pulls": 0, "floor": 1, "waiting": 5}
@@ -123,6 +127,20 @@ def test_the_remedy_for_a_stuck_worker_follows_its_report(words, says, advises_s
     assert says in problem.message
     assert says in worker.diagnosis
     assert ("skip" in problem.remedy) == advises_skip
+
+
+@pytest.mark.parametrize(
+    ("words", "values"), [("", [None, None, 0]), ("given_up=7 1=A 2=A all_fail=1", [2, 1, 7])]
+)
+def test_the_metrics_and_the_status_show_a_report_and_invent_none(words, values):
+    """A stuck worker with an older client must not appear to have zero failing changes."""
+    worker, metrics = glance(90, {"held": 2} | reported(words, at_s=80)), StreamMetrics()
+    usage = defaultdict(int, stream="cs", workers=[worker.status()])
+    metrics.read = lambda: [usage]
+    found = {it.name: it.value for gauge in metrics.collect() for it in gauge.samples}
+    names = "failing_changes", "outage_suspected", "given_up_changes"
+    assert [found.get(f"mnc_worker_{it}") for it in names] == values
+    assert diagnosis_section({"streams": [usage]}).rows == [("cs", "mailer", worker.diagnosis)]
 
 
 _REMOVALS = {

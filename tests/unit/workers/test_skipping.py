@@ -8,7 +8,7 @@ from mnc.workers.skipping import choose_changes
 
 _WINDOW = {"floor": 10, "held": 10}
 _SERIAL = {"floor": 10, "held": 1, "window": 1, "pin": "", "repeats": 5}
-_UNKNOWN, _OUTAGE = "doesn't know.*log.*--sequence", "may be down.*--sequence 1"
+_UNKNOWN, _OUTAGE = "doesn't know.*log.*--sequence", "may be down.*--sequence for each: 11"
 
 
 def _noted(words="17=E 15=E", *, at_s=890, **stamp):

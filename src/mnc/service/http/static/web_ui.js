@@ -124,18 +124,20 @@ function showWorkers({ streams = [] }) {
   setTexts(document, { "#more-workers": omitted });
 }
 
-function workerRow({ name, kind, collections, partitions, state, backlog, oldest_change_age_s, time_left_s }, stream) {
+function workerRow(worker, stream) {
+  const { name, kind, collections, partitions, state, backlog, oldest_change_age_s, time_left_s, diagnosis } = worker;
   const facts = [collections.join(", "), partitions > 1 && count(partitions, "partition"), stream && `stream ${stream}`];
   const row = copyOf("worker", {
     ".name": name,
     ".owner": facts.filter(Boolean).join(" · "),
     ".state": state,
+    ".note": diagnosis ?? "",
     ".backlog": numbers.format(backlog),
     ".oldest": duration(oldest_change_age_s),
     ".expiry": timeLeft(time_left_s),
   });
   const mayRest = kind === "consumer" && state === "not running"; // such as a nightly job
-  row.dataset.level = mayRest ? "busy" : (WORKER_LEVELS[state] ?? "well");
+  row.dataset.level = mayRest ? "busy" : (WORKER_LEVELS[state] ?? (diagnosis ? "warning" : "well"));
   return row;
 }
 
