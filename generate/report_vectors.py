@@ -23,8 +23,8 @@ _VIEW: Final[Mapping[str, object]] = {
     "slow": None,
 }
 _STAMP: Final = "pin=p at=T deliveries=9"
-_ONE, _OLD = f"1=E {_STAMP}", "1=E pin=p at=S deliveries=5"
-_BLAMED: Final = f"1=E blamed=1 {_STAMP}"
+_ONE, _OLD = f"1=E unsure=1 {_STAMP}", "1=E unsure=1 pin=p at=S deliveries=5"
+_BLAMED: Final = f"1=E {_STAMP}"
 _SUCCESS: Final = ("succeed", [99])
 
 
@@ -52,14 +52,15 @@ _SCENARIOS: Final[Mapping[str, Sequence[_Step]]] = {
     ],
     "blamed changes are no outage": [
         *(_fail(10), _fail(2), _SUCCESS, _fail(10), _fail(2)),
-        _note(15, f"2=E 10=E blamed=1 {_STAMP}"),
+        _note(15, f"2=E 10=E {_STAMP}"),
+        *(_fail(5, 15), _note(30, f"2=E 5=E 10=E unsure=5 {_STAMP}")),
     ],
     "the end of an outage also excuses blamed changes": [
         *(_fail(1), _SUCCESS, _fail(1), _fail(2, 9), _fail(3, partition=1)),
         *(_note(15, f"1=E all_fail=1 {_STAMP}"), _SUCCESS, _note(30, "")),
     ],
     "a failure right after a skip suggests an outage, unless the document is the same": [
-        *(_fail(1), _fail(2, key="1"), _note(15, f"2=E {_STAMP}", floor_seq=1)),
+        *(_fail(1), _fail(2, key="1"), _note(15, f"2=E unsure=2 {_STAMP}", floor_seq=1)),
         *(_fail(3), _note(20, f"3=E all_fail=1 {_STAMP}", floor_seq=2)),
     ],
     "a change that another replica has handled is forgotten": [
@@ -71,7 +72,7 @@ _SCENARIOS: Final[Mapping[str, Sequence[_Step]]] = {
         _note(15, _OLD, note=_OLD, own_delivery=5, own_pin="q"),
         _note(15, "", own_delivery=5, pin="", own_pin=""),
         _note(15, _ONE, own_delivery=5),
-        _note(15, "1=E pin= at=T deliveries=9", pin="", own_pin=""),
+        _note(15, "1=E unsure=1 pin= at=T deliveries=9", pin="", own_pin=""),
     ],
     "a change that ends the worker is noted at once": [_fail(1), ("end_with", 1), _note(0, _ONE)],
     "given-up changes are added once": [
@@ -81,8 +82,8 @@ _SCENARIOS: Final[Mapping[str, Sequence[_Step]]] = {
     ],
     "a slow call names no failing change": [_note(40, f"slow=3 batch=21 {_STAMP}", slow=[3, 21])],
     "an error's type is one short word": [
-        *(_fail(1, error="*a.B =é" + "c" * 50), _note(15, f"1=a.B{'c' * 37} {_STAMP}")),
-        *(_fail(1, error=""), _note(20, f"1=Error {_STAMP}")),
+        *(_fail(1, error="*a.B =é" + "c" * 50), _note(15, f"1=a.B{'c' * 37} unsure=1 {_STAMP}")),
+        *(_fail(1, error=""), _note(20, f"1=Error unsure=1 {_STAMP}")),
     ],
     "the list is bounded": [
         *map(_fail, range(1, 53)),

@@ -166,12 +166,14 @@ func (r *report) forgetSettled(v reportView) {
 }
 
 func (r *report) trouble(v reportView, now time.Time) (words []string) {
-	hasBlamed := false
+	var unsureSeq int64
 	for _, seq := range slices.Sorted(maps.Keys(r.failures)) {
 		f := r.failures[seq]
 		if f.partition == v.partition && !f.dueAt.After(now) && (f.isBlamed || f.successes == r.successes) {
 			words = append(words, fmt.Sprintf("%d=%s", seq, f.errorType))
-			hasBlamed = hasBlamed || f.isBlamed
+			if !f.isBlamed {
+				unsureSeq = seq
+			}
 		}
 	}
 	if more := len(words) - maxListed; more > 0 {
@@ -179,8 +181,8 @@ func (r *report) trouble(v reportView, now time.Time) (words []string) {
 	}
 	if len(words) > 0 && r.allFail() {
 		words = append(words, "all_fail=1")
-	} else if hasBlamed {
-		words = append(words, "blamed=1")
+	} else if unsureSeq > 0 {
+		words = append(words, fmt.Sprintf("unsure=%d", unsureSeq))
 	}
 	if v.slow != nil {
 		words = append(words, fmt.Sprintf("slow=%d batch=%d", v.slow[0], v.slow[1]))

@@ -117,7 +117,7 @@ async def oldest_change(
 
     Unlike the service, this searches from the ack floor at any cost, because it must be exact.
     """
-    if failing := worker.report.failing:
+    if failing := worker.report.blamed or worker.report.failing:
         with suppress(NatsRefusedError):  # the stream may have removed it
             return (await held_changes(api, worker, [min(failing)]))[0]
     lookup = MessageLookup(api)

@@ -7,7 +7,7 @@ better: nothing has been delivered since, or the note is recent and the pin hasn
 
 import math
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Final, NamedTuple, Self
 
 from mnc.formatting import format_names
@@ -33,8 +33,8 @@ class Report(NamedTuple):
     unlisted: int = 0
     """How many more changes fail than the notes have room for."""
     all_calls_fail: bool = False
-    is_blamed: bool = False
-    """Whether other calls have succeeded between the failures of a change."""
+    blamed: Sequence[int] = ()
+    """The failing changes between whose failures other calls have succeeded."""
     slow_call: tuple[int, int] | None = None
     """The first sequence number and the size of a call that has outlasted its time."""
     limit_s: int = 0
@@ -63,7 +63,7 @@ class Report(NamedTuple):
             failing=failing,
             unlisted=numbers.get("more", 0) if failing else 0,
             all_calls_fail=bool(failing) and "all_fail" in words,
-            is_blamed=bool(failing) and "blamed" in words,
+            blamed=[] if "all_fail" in words else [*failing.keys() - {numbers.get("unsure")}],
             slow_call=slow_call if is_live and consumer.may_hold(slow_call[0]) else None,
         )
 
@@ -75,7 +75,7 @@ class Report(NamedTuple):
             failing=dict(sorted(each for it in reports for each in it.failing.items())),
             unlisted=sum(it.unlisted for it in reports),
             all_calls_fail=any(it.all_calls_fail for it in reports),
-            is_blamed=any(it.is_blamed for it in reports),
+            blamed=sorted(seq for it in reports for seq in it.blamed),
             slow_call=min((it.slow_call for it in reports if it.slow_call), default=None),
             limit_s=max(it.limit_s for it in reports),
             given_up=sum(it.given_up for it in reports),
@@ -92,7 +92,9 @@ class Report(NamedTuple):
 
         A serial worker tries no second change, so only the error's type can reveal its outage.
         """
-        return self.all_calls_fail or any(map(_NETWORK_ERROR.search, self.failing.values()))
+        has_network_error = any(map(_NETWORK_ERROR.search, self.failing.values()))
+        unsure = len(self.failing) - len(self.blamed)  # each replica may have only one
+        return self.all_calls_fail or has_network_error or unsure > 1
 
     @property
     def trouble(self) -> str:
@@ -102,7 +104,7 @@ class Report(NamedTuple):
             what = "1 change fails" if count == 1 else f"{count:,} changes fail"
             if self.suggests_outage:
                 hint = "so the destination may be down"
-            elif self.is_blamed:
+            elif self.blamed:
                 hint = "while others succeed"
             else:
                 hint = "but no other call shows whether the destination works"

@@ -40,7 +40,7 @@ def choose_changes(
             f"each: {', '.join(map(str, report.failing))}",
         )
     if report.failing:
-        return [*report.failing][: None if takes_all else 1]
+        return [*(report.blamed or report.failing)][: None if takes_all else 1]
     if report.slow_call and report.slow_call[1] > 1:
         raise _refusal(
             f"{report.trouble}, and any of them may be the cause",

@@ -4,7 +4,6 @@ import json
 import re
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
-from functools import partial
 from typing import NamedTuple
 
 from tests.injection import proxy
@@ -312,10 +311,16 @@ def workers_with_several_poison_changes_in_a_batch(scene):
     scene.wait_for_diagnosis(services, "3 changes fail with .*, while others succeed")
     yield
     for each in services:
-        # A replica that has stalled needs a moment to report again.
-        skip = partial(scene.deployment.run, "workers", "skip", each.name, "--all", "--yes")
-        listed = wait_until(lambda skip=skip: skip().stdout, timeout_s=90, what="the skip")
-        assert re.findall(r"document (\w+)", listed) == ["bad0", "bad1", "bad2"]
+        skipped = set()
+
+        def skip_all(name=each.name, skipped=skipped):
+            listed = scene.deployment.run("workers", "skip", name, "--all", "--yes").stdout
+            skipped.update(re.findall(r"document (\w+)", listed))
+            return len(skipped) >= 3
+
+        # On a busy machine, a report can be late.
+        wait_until(skip_all, timeout_s=90, what="the skips")
+        assert skipped == {"bad0", "bad1", "bad2"}
     stop()
     _wait_for_good_changes(services)
 

@@ -114,9 +114,9 @@ def test_a_worker_is_slow_without_interruption_until_it_catches_up(partition, ve
     ("words", "says", "advises_skip"),
     [
         ("", "the cause is unknown", False),
-        ("1=KeyError blamed=1", "1 change fails with KeyError, while others succeed", True),
-        ("1=KeyError", "no other call shows whether the destination works", True),
-        ("1=A 2=B more=3 blamed=1", "5 changes fail with A, B", True),
+        ("1=KeyError", "1 change fails with KeyError, while others succeed", True),
+        ("1=KeyError unsure=1", "no other call shows whether the destination works", True),
+        ("1=A 2=B more=3", "5 changes fail with A, B", True),
         ("1=A all_fail=1", "all calls fail with A, so the destination may be down", False),
         ("slow=1 batch=2", "a batch of 2 changes hasn't returned", False),
     ],

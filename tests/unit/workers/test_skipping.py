@@ -18,6 +18,8 @@ def _noted(words="17=E 15=E", *, at_s=890, **stamp):
 _CASES = {
     "the replica names changes": ([_noted()], [15, 17]),
     "several partitions do": ([_noted("17=E"), _noted("12=E")], [12, 17]),
+    "an outage may have begun since": ([_noted("15=E 17=E unsure=17")], [15]),
+    "each replica fails once": ([_noted("11=E unsure=11"), _noted("12=E unsure=12")], _OUTAGE),
     "a window has no note": ([_WINDOW | {"repeats": 90}], _UNKNOWN),
     "a batch of one has outlasted deploys": ([_WINDOW | {"held": 1, "repeats": 9}], _UNKNOWN),
     "a batch hangs": ([_noted("slow=11 batch=10")], "any of them.*timeout"),
@@ -33,7 +35,7 @@ _CASES = {
     "another has run since": ([_noted(pin="", deliveries=19) | {"pin": ""}], _UNKNOWN),
     "an older mnc has copied the note": ([_noted() | {"created_s": 895}], _UNKNOWN),
     "the note is damaged": ([_WINDOW | {"report": "15=E at=x limit=\x1b deliveries=20"}], _UNKNOWN),
-    "a serial replica names its change": ([_noted("11=E", pin="") | _SERIAL], [11]),
+    "a serial replica names its change": ([_noted("11=E unsure=11", pin="") | _SERIAL], [11]),
     "a serial replica has excused it": ([_SERIAL | {"report": ""}], _UNKNOWN),
     "an older serial client keeps failing": ([_SERIAL], [11]),
     "it was only redeployed": ([_SERIAL | {"repeats": 1}], _UNKNOWN),

@@ -190,8 +190,9 @@ export class Report {
       .sort(([a], [b]) => a - b);
     const words = failing.slice(0, MAX_LISTED).map(([seq, it]) => `${seq}=${it.errorType}`);
     if (failing.length > MAX_LISTED) words.push(`more=${failing.length - MAX_LISTED}`);
+    const unsure = failing.filter(([, it]) => !it.isBlamed).at(-1);
     if (failing.length && this.#allFail) words.push("all_fail=1");
-    else if (failing.some(([, it]) => it.isBlamed)) words.push("blamed=1");
+    else if (unsure) words.push(`unsure=${unsure[0]}`);
     if (slow) words.push(`slow=${slow[0]} batch=${slow[1]}`);
     return words;
   }

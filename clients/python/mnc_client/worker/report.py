@@ -153,8 +153,8 @@ class Report:
             words.append(f"more={len(failing) - _MAX_LISTED}")
         if failing and self._all_fail:
             words.append("all_fail=1")
-        elif any(it.is_blamed for _, it in failing):
-            words.append("blamed=1")
+        else:
+            words += [f"unsure={seq}" for seq, it in failing if not it.is_blamed][-1:]
         if view.slow:
             words.append(f"slow={view.slow[0]} batch={view.slow[1]}")
         return words
