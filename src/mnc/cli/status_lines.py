@@ -78,6 +78,7 @@ def sections(status: Status, reasons: Sequence[str]) -> Iterator[Section]:
     ]
     yield Section("problems", ("severity", "code", "collections", "problem", "remedy"), problems)
     yield worker_section(status)
+    yield diagnosis_section(status)
     yield filter_section((*own, *others), home)
 
 
