@@ -14,8 +14,8 @@ from mnc.nats.read.durable_consumers import ConsumerLister
 from mnc.workers.audience import collection_filter
 from mnc.workers.layout import worker_name
 
-_CONNECT_S: Final = 2.0
-_TOTAL_S: Final = 8.0
+_CONNECT_S: Final = 5.0
+_TOTAL_S: Final = 10.0
 """A listing takes four seconds while a NATS server is down."""
 
 
