@@ -2272,7 +2272,7 @@ var WorkerState = class {
 };
 
 // src/worker/work.mjs
-var import_promises9 = require("node:timers/promises");
+var import_promises10 = require("node:timers/promises");
 
 // src/worker/options.mjs
 var import_node_util3 = require("node:util");
@@ -2431,7 +2431,7 @@ var Options = class {
 
 // src/worker/replica.mjs
 var import_node_events = require("node:events");
-var import_promises8 = require("node:timers/promises");
+var import_promises9 = require("node:timers/promises");
 
 // src/worker/group.mjs
 var import_promises3 = require("node:timers/promises");
@@ -2462,6 +2462,7 @@ var ConsumerState = class {
     this.undelivered = info.num_pending;
     this.waitingPulls = info.num_waiting;
     this.pin = info.priority_groups?.[0]?.pinned_client_id ?? "";
+    this.serverTime = info.ts ?? "";
   }
 };
 var Consumer2 = class {
@@ -2506,7 +2507,7 @@ var Consumer2 = class {
     return this.#lastUpdate = this.#lastUpdate.then(apply, apply);
   }
   /**
-   * Leave a note for later replicas in the metadata. Returns false without the permission.
+   * Leave a note in the metadata. Returns false without the permission.
    *
    * @param {Api} api
    * @param {string} name
@@ -2515,10 +2516,11 @@ var Consumer2 = class {
   async note(api, name, text) {
     if (!this.#takesNotes) return false;
     try {
-      await this.update(api, (it) => ({
-        ...it.config,
-        metadata: { ...it.metadata, [name]: text(it) }
-      }));
+      await this.update(api, (state) => {
+        const [{ config, metadata }, note] = [state, text(state)];
+        const isSame = note === (metadata[name] ?? "");
+        return isSame ? config : { ...config, metadata: { ...metadata, [name]: note } };
+      });
     } catch (error) {
       if (!(error instanceof PermissionDeniedError)) throw error;
       this.#takesNotes = false;
@@ -2731,7 +2733,7 @@ var Group = class {
       const first = await this.consumers[0].find(api);
       if (first) return first;
       throw new Error(
-        `the consumer ${this.name} was deleted, but not ${this.name}-1 and those of the other partitions, so only a part of the changes would be handled again: delete all of the worker's consumers`
+        `the consumer ${this.name} was deleted, but not ${this.name}-1 and those of the other partitions, so only a part of the changes would be handled again: delete all of the worker's consumers, or repeat an interrupted \`mnc workers\` command`
       );
     }
     this.floorSeq = this.streamState.lastSeq;
@@ -3059,7 +3061,7 @@ async function linkAfter(api, collection, seq) {
 }
 
 // src/worker/partition.mjs
-var import_promises7 = require("node:timers/promises");
+var import_promises8 = require("node:timers/promises");
 
 // src/worker/attempts.mjs
 var import_promises6 = require("node:timers/promises");
@@ -3369,6 +3371,159 @@ function markSuspects(window, metadata, maxAttempts, changesAtOnce) {
   const suspects = waiting.filter((it) => window.isPinned ? it.crashes > 1 : it.failures).filter((it) => it.attempts + 1 >= maxAttempts).slice(0, changesAtOnce);
   for (const entry of suspects) entry.suspicion = "suspect";
   return suspects.length;
+}
+
+// src/worker/report.mjs
+var REPORT_NOTE = "mnc.report";
+var RENEW_MS = 3e4;
+var MIN_LIMIT_MS = 3e4;
+var [MAX_LISTED, MAX_TYPE_LENGTH] = [50, 40];
+var Report = class {
+  /** @type {Map<number, Failure>} */
+  #failures = /* @__PURE__ */ new Map();
+  #successes = 0;
+  /** @type {Set<string>} */
+  #failedKeys = /* @__PURE__ */ new Set();
+  /** @type {Map<number, number>} By partition, since its last note. */
+  #givenUp = /* @__PURE__ */ new Map();
+  /** @type {Map<number, number>} */
+  #writtenAtMs = /* @__PURE__ */ new Map();
+  #limitS;
+  /**
+   * @param {number} ackWaitMs
+   * @param {number} limitMs How long a change may wait for its batch and for its call.
+   */
+  constructor(ackWaitMs, limitMs) {
+    this.intervalMs = Math.min(ackWaitMs, RENEW_MS) / 6;
+    this.slowMs = Math.max(ackWaitMs, limitMs);
+    this.#limitS = limitMs > MIN_LIMIT_MS && limitMs < Infinity ? Math.ceil(limitMs / 1e3) : 0;
+  }
+  get #allFail() {
+    return this.#failedKeys.size > 1;
+  }
+  /** @param {number[]} seqs */
+  succeed(seqs) {
+    for (const seq of seqs) this.#failures.delete(seq);
+    if (this.#allFail) for (const failure of this.#failures.values()) failure.isBlamed = false;
+    this.#successes++;
+    this.#failedKeys.clear();
+  }
+  /**
+   * Count the failure of a change that has run alone.
+   *
+   * @param {number} partition
+   * @param {number} seq
+   * @param {string} key
+   * @param {string} errorType
+   * @param {number} nowMs
+   */
+  fail(partition, seq, key, errorType2, nowMs) {
+    const [earlier, successes] = [this.#failures.get(seq), this.#successes];
+    const isBlamed = !!earlier && (earlier.isBlamed || earlier.successes < successes);
+    this.#failures.set(seq, {
+      partition,
+      dueAtMs: earlier?.dueAtMs ?? nowMs + 3 * this.intervalMs,
+      successes,
+      errorType: errorType2.replace(/[^\w.]/g, "").slice(0, MAX_TYPE_LENGTH) || "Error",
+      isBlamed
+    });
+    if (!isBlamed && !this.#allFail) this.#failedKeys.add(key);
+  }
+  /**
+   * @param {number} partition
+   * @param {number} seq
+   */
+  giveUp(partition, seq) {
+    this.#failures.delete(seq);
+    this.#givenUp.set(partition, (this.#givenUp.get(partition) ?? 0) + 1);
+  }
+  /**
+   * Report a failed change at once, because it ends the worker.
+   *
+   * @param {number} seq
+   */
+  endWith(seq) {
+    const failure = this.#failures.get(seq);
+    if (failure) failure.dueAtMs = -Infinity;
+  }
+  /**
+   * Make the next note count the deliveries again, so that it outlasts this replica.
+   *
+   * @param {number} partition
+   */
+  renew(partition) {
+    this.#writtenAtMs.delete(partition);
+  }
+  /**
+   * @param {View} view
+   * @param {number} nowMs
+   */
+  isDue(view, nowMs) {
+    return this.#compose(view, nowMs) !== view.note;
+  }
+  /**
+   * Return the note to store. If the write fails, its given-up changes stay uncounted.
+   *
+   * @param {View} view
+   * @param {number} nowMs
+   */
+  takeNote(view, nowMs) {
+    const note = this.#compose(view, nowMs);
+    if (note !== view.note) {
+      this.#givenUp.delete(view.partition);
+      this.#writtenAtMs.set(view.partition, nowMs);
+    }
+    return note;
+  }
+  /**
+   * @param {View} view
+   * @param {number} nowMs
+   */
+  #compose(view, nowMs) {
+    this.#forgetSettled(view);
+    let givenUp = this.#givenUp.get(view.partition) ?? 0;
+    const isOwner = view.ownDelivery >= view.deliveries || view.pin && view.pin === view.ownPin;
+    if (!(isOwner || givenUp && !view.unacknowledged)) return view.note;
+    givenUp += Number(/given_up=(\d{1,15})/.exec(view.note)?.[1] ?? 0);
+    const words = this.#limitS ? [`limit=${this.#limitS}`] : [];
+    if (givenUp) words.push(`given_up=${givenUp}`);
+    const trouble = this.#trouble(view, nowMs);
+    if (!trouble.length) return words.join(" ");
+    const text = [...words, ...trouble, `pin=${view.pin}`, "at="].join(" ");
+    const isRecent = nowMs < (this.#writtenAtMs.get(view.partition) ?? -Infinity) + RENEW_MS;
+    if (isRecent && view.note.startsWith(text)) return view.note;
+    return `${text}${view.serverTime} deliveries=${view.deliveries}`;
+  }
+  /** @param {View} view */
+  #forgetSettled({ partition, floorSeq, held }) {
+    for (const [seq, failure] of this.#failures) {
+      const isSettled = seq <= floorSeq || held && !held.has(seq);
+      if (failure.partition === partition && isSettled) this.#failures.delete(seq);
+    }
+  }
+  /**
+   * @param {View} view
+   * @param {number} nowMs
+   */
+  #trouble({ partition, slow }, nowMs) {
+    const failing = [...this.#failures].filter(([, it]) => it.partition === partition && it.dueAtMs <= nowMs).filter(([, it]) => it.isBlamed || it.successes === this.#successes).sort(([a], [b]) => a - b);
+    const words = failing.slice(0, MAX_LISTED).map(([seq, it]) => `${seq}=${it.errorType}`);
+    if (failing.length > MAX_LISTED) words.push(`more=${failing.length - MAX_LISTED}`);
+    const unsure = failing.filter(([, it]) => !it.isBlamed).at(-1);
+    if (failing.length && this.#allFail) words.push("all_fail=1");
+    else if (unsure) words.push(`unsure=${unsure[0]}`);
+    if (slow) words.push(`slow=${slow[0]} batch=${slow[1]}`);
+    return words;
+  }
+};
+function errorType(error) {
+  if (!(error instanceof Error)) return typeof error;
+  const { code, cause } = (
+    /** @type {any} */
+    error
+  );
+  const system = [code, cause?.code].find((it) => typeof it === "string" && /^E[A-Z_]+$/.test(it));
+  return String(system ?? (error instanceof DOMException ? error.name : error.constructor.name));
 }
 
 // src/worker/standbys.mjs
@@ -3755,6 +3910,7 @@ var Attempts = class {
     if (!thrown) {
       const windows = replica.partitions.map((it) => it.window);
       this.#policy.succeed(call, windows, replica.scheduler.running.size);
+      replica.report.succeed(batch.map((it) => it.seq));
       replica.state.failures = 0;
       return null;
     }
@@ -3770,6 +3926,7 @@ var Attempts = class {
     }
     replica.state.failures++;
     this.#failedSeq = first.seq;
+    replica.report.fail(this.#number, first.seq, first.key, errorType(thrown.error), nowMs);
     const hint = unreadable ? "; `acceptUnreadable` would pass it to the handler" : "";
     warn(
       `attempt ${first.attempts} of the worker ${name} at message ${first.seq} failed${hint} (${first.describe()}): ${problem}`
@@ -3852,8 +4009,10 @@ var Attempts = class {
     if (thrown) {
       entry.retryAtMs = now() + this.#policy.backoffMs(entry.attempts);
       window.mode = "draining";
+      this.#replica.report.endWith(entry.seq);
       this.#replica.fail(thrown.error);
     } else {
+      this.#replica.report.giveUp(this.#number, entry.seq);
       entry.state = "done";
     }
   }
@@ -3912,6 +4071,7 @@ var Attempts = class {
       const problem = `the process died or froze during the last attempt at message ${entry.seq}`;
       const error = new Error(`${problem} (${entry.describe()})`);
       warn(`the worker ${name} gives up: ${error.message}`);
+      this.#replica.report.fail(this.#number, entry.seq, entry.key, "ProcessDied", now());
       await this.#giveUp(entry, changes[0], { error });
     } else {
       thrown = await this.#try(call, changes);
@@ -3927,10 +4087,10 @@ var Attempts = class {
    */
   async #note(text) {
     const consumer = this.#group.consumers[this.#number];
-    const write = (api) => consumer.note(api, SUSPECT_NOTE, () => text);
+    const write2 = (api) => consumer.note(api, SUSPECT_NOTE, () => text);
     do {
       const deadline = AbortSignal.timeout(SLOW_MS);
-      const isAllowed = await unless(deadline, this.#group.retry(write, deadline));
+      const isAllowed = await unless(deadline, this.#group.retry(write2, deadline));
       if (isAllowed !== void 0) return isAllowed;
     } while (!this.#replica.stopping.aborted);
     return true;
@@ -3963,6 +4123,50 @@ var Attempts = class {
     );
   }
 };
+
+// src/worker/reporting.mjs
+var import_promises7 = require("node:timers/promises");
+async function keepReporting(replica) {
+  const { report, group, stopping: signal } = replica;
+  for (; ; ) {
+    await (0, import_promises7.setTimeout)(report.intervalMs, null, { signal });
+    for (const [number, { state }] of replica.partitions.entries()) {
+      if (!report.isDue(toView(replica, number, state), now())) continue;
+      await group.retry((api) => write(replica, number, api)).catch(() => {
+      });
+      await (0, import_promises7.setTimeout)(report.intervalMs / 10, null, { signal });
+    }
+  }
+}
+async function leaveReport(replica, number, state, api) {
+  const { report } = replica;
+  report.renew(number);
+  if (report.isDue(toView(replica, number, state), now())) await write(replica, number, api);
+}
+function write(replica, number, api) {
+  return replica.group.consumers[number].note(
+    api,
+    REPORT_NOTE,
+    (state) => replica.report.takeNote(toView(replica, number, state), now())
+  );
+}
+function toView({ partitions, report }, number, state) {
+  const { window, attempts } = partitions[number];
+  const slow = attempts.slowCalls(report.slowMs).find((it) => !it.isAtBarrier);
+  return {
+    partition: number,
+    note: state.metadata[REPORT_NOTE] ?? "",
+    serverTime: state.serverTime,
+    deliveries: state.consumerSeq,
+    floorSeq: state.acknowledgedSeq,
+    unacknowledged: state.unacknowledged,
+    pin: state.pin,
+    ownDelivery: window.consumerSeq,
+    ownPin: window.pin,
+    held: window.mode === "complete" ? window.entries : null,
+    slow: slow ? [slow.batch[0].seq, slow.batch.length] : null
+  };
+}
 
 // src/worker/window.mjs
 var MAX_RECALLED = 5e4;
@@ -4309,10 +4513,10 @@ var Partition = class {
   #isRecalling = false;
   #replica;
   #group;
+  #number;
   #consumer;
   #standbys;
   #inbox;
-  #state;
   #renewMs;
   #pullMs;
   /**
@@ -4325,8 +4529,9 @@ var Partition = class {
     const { group, options } = replica;
     this.#replica = replica;
     this.#group = group;
+    this.#number = number;
     this.#consumer = group.consumers[number];
-    this.#state = state;
+    this.state = state;
     this.#renewMs = group.ackWaitMs / 5;
     this.#pullMs = Math.min(PULL_WAIT_MS, this.#renewMs);
     this.progress = progress;
@@ -4434,7 +4639,7 @@ var Partition = class {
   /** Wait up to a second. A shutdown awaits the pull, so that no message is stranded. */
   async #pull() {
     const { window, api } = this;
-    const { config, unacknowledged } = this.#state;
+    const { config, unacknowledged } = this.state;
     const isComplete = window.mode === "complete";
     let [batch, maxBytes] = [1, 0];
     if (window.pin) {
@@ -4530,7 +4735,7 @@ var Partition = class {
       pauses ??= reading.state.pin === window.pin ? [0.1, 0.4] : [0.1];
       const share = pauses.shift();
       if (!share || !window.lacksDeliveries(reading)) break;
-      await (0, import_promises7.setTimeout)(share * this.#pullMs);
+      await (0, import_promises8.setTimeout)(share * this.#pullMs);
     }
     this.progress.observe(reading.state, streamState.lastSeq, eventSeq, this.#wasInterrupted);
     const recalled = this.#confirm(reading);
@@ -4567,7 +4772,7 @@ var Partition = class {
    */
   #confirm(reading) {
     const { window, attempts } = this;
-    const state = this.#state = reading.state;
+    const state = this.state = reading.state;
     this.#syncedAtMs = now();
     this.#wasInterrupted = false;
     const earlierMode = window.mode;
@@ -4625,7 +4830,7 @@ var Partition = class {
    * @param {number[]} seqs At least one.
    */
   async #recall(api, seqs) {
-    const [model, { consumerSeq }] = [this.#lastMessage, this.#state];
+    const [model, { consumerSeq }] = [this.#lastMessage, this.state];
     if (model) await api.answer(seqs.map((seq) => [replyFor(model, seq, consumerSeq), NAK]));
   }
   /**
@@ -4639,7 +4844,7 @@ var Partition = class {
     const [window, api] = [this.window, this.#group.newApi(this.#replica.stopping)];
     try {
       for (let round = 0; round < 2; round++) {
-        await (0, import_promises7.setTimeout)(this.#pullMs / 4);
+        await (0, import_promises8.setTimeout)(this.#pullMs / 4);
         if (window.mode === "reclaiming" && window.isLeased(now())) await this.#recall(api, seqs);
       }
     } catch (error) {
@@ -4667,8 +4872,8 @@ var Partition = class {
   /** Don't wait long: without the note, the handover only counts as an attempt. */
   async #noteHandover() {
     const text = (state) => toNote(this.window.list(), state.metadata, state.acknowledgedSeq);
-    const write = (api) => this.#consumer.note(api, HANDOVER_NOTE, text);
-    await this.#group.retry(write, AbortSignal.timeout(HANDOVER_NOTE_MS)).catch(() => {
+    const write2 = (api) => this.#consumer.note(api, HANDOVER_NOTE, text);
+    await this.#group.retry(write2, AbortSignal.timeout(HANDOVER_NOTE_MS)).catch(() => {
     });
   }
   async #returnMessages() {
@@ -4692,6 +4897,7 @@ var Partition = class {
     const oldestSeq = Math.max(state.acknowledgedSeq + 1, this.#returnedSeq);
     const note = this.progress.toNote(state.unacknowledged ? oldestSeq : 0);
     await this.#consumer.note(api, PROGRESS_NOTE, () => note);
+    await leaveReport(this.#replica, this.#number, state, api);
   }
 };
 
@@ -4812,6 +5018,10 @@ var Replica = class {
     /** @type {Scheduler} */
     {}
   );
+  report = (
+    /** @type {Report} */
+    {}
+  );
   #stopper = new AbortController();
   stopping = this.#stopper.signal;
   /** @type {LossWatch} */
@@ -4858,10 +5068,13 @@ var Replica = class {
     const states = await group.join();
     const concurrency = options.concurrency > 1 ? options.concurrency : states.length;
     this.scheduler = new Scheduler(this.policy, concurrency, options.batchWaitMs, group.ackWaitMs);
+    const limitMs = Number(options.batchWaitMs) + Number(options.timeoutMs);
+    this.report = new Report(group.ackWaitMs, limitMs);
     const progress = states.map((it) => new Progress(it, states, group.floorSeq));
     this.partitions = states.map((it, number) => new Partition(this, number, it, progress[number]));
     for (const partition of this.partitions) this.spawn(partition.run());
     this.spawn(group.watch());
+    this.spawn(keepReporting(this));
     this.spawn(this.losses.run(progress));
   }
   /**
@@ -4930,7 +5143,7 @@ var Replica = class {
    * of its own, before which Node runs all microtasks of the previous call.
    */
   async needsBreak() {
-    await (0, import_promises8.setImmediate)();
+    await (0, import_promises9.setImmediate)();
     const nowMs = now();
     this.#firstCallAtMs = Math.min(this.#firstCallAtMs, nowMs);
     const isBlocked = nowMs > this.#firstCallAtMs + MAX_BLOCKING_MS;
@@ -4953,7 +5166,7 @@ async function work(connection, stream, collection, name, handler, options = {})
     state.phase = "failed";
     state.error = error;
     warn(`the worker ${name} has ended: ${describeError(error)}`);
-    await (0, import_promises9.setImmediate)();
+    await (0, import_promises10.setImmediate)();
     throw error;
   }
 }
