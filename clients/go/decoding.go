@@ -8,11 +8,13 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"log/slog"
 	"net/url"
 	"regexp"
 	"slices"
 	"strconv"
 	"strings"
+	"sync"
 	"unicode/utf8"
 
 	"github.com/nats-io/nats.go"
@@ -92,6 +94,20 @@ func asOutboxMessage(m *message, change Change) Change {
 		change.Action, change.Document = Upsert, change.Payload
 	}
 	return change
+}
+
+var undescribedNote sync.Once
+
+// noteIfUndescribed logs the first update that has only its document. The other clients warn when a
+// handler reads the missing fields, which a struct can't notice.
+func noteIfUndescribed(m *message, change *Change) {
+	isPlain := len(change.Document) > 0 && len(change.Document) == len(m.Data())
+	if isPlain && change.Operation == "update" {
+		undescribedNote.Do(func() {
+			slog.Info("mnc: UpdatedFields, RemovedFields and PreviousDocument are always nil for " + change.Collection +
+				": if the handler reads them, set NATS_PAYLOAD to event, which is the default")
+		})
+	}
 }
 
 func isUnreadable(err error) bool {

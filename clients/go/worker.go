@@ -64,6 +64,9 @@ type Worker struct {
 	OnLost func(context.Context, error) error
 	// State, unless nil, is kept up to date for a readiness probe.
 	State *WorkerState
+	// OrderBy returns a key for a document's change, such as an order's id, or "" for none. Changes
+	// with the same key stay in order despite Concurrency. After an error or a panic, the change fails.
+	OrderBy func(Change) (string, error)
 }
 
 // Run calls handler for each change: in order for each document, and from several goroutines with

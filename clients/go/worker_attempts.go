@@ -121,6 +121,8 @@ func (a *attempts) try(c *call, changes []Change) (err error) {
 	}
 	if index := slices.IndexFunc(changes, func(c Change) bool { return c.Err != nil }); index >= 0 && !o.AcceptUnreadable {
 		err = fmt.Errorf("%w; AcceptUnreadable would pass it to the handler", changes[index].Err)
+	} else if index := slices.IndexFunc(c.batch, func(e *entry) bool { return e.orderErr != nil }); index >= 0 {
+		err = c.batch[index].orderErr
 	} else {
 		a.unlocked(func() {
 			err = callWithin(a.lasting, o.Timeout, func(ctx context.Context) error { return o.handler(ctx, changes) })

@@ -30,6 +30,8 @@ type entry struct {
 	change            Change
 	collection        string // empty unless the worker has selected it
 	key               string // changes with the same key stay in order; a barrier, such as a drop, has none
+	orderKey          string // a second key, from OrderBy; empty if there is none
+	orderErr          error  // what OrderBy has returned; every attempt fails with it
 	receivedAt        time.Time
 	earlierDeliveries int  // how often the message had been delivered when it entered the window
 	maxBatch          int  // the worker's batch size, or 1 for a change that always comes alone
@@ -44,6 +46,18 @@ type entry struct {
 	failures     int // how often the change has failed alone, on any replica
 	crashes      int // how many replicas have received the change, and neither answered nor handed it over
 	suspicion    suspicion
+}
+
+// isAmong says whether the change has one of the keys that addTo has collected.
+func (e *entry) isAmong(keys map[string]bool) bool {
+	return keys[e.key] || (e.orderKey != "" && keys[e.orderKey])
+}
+
+func (e *entry) addTo(keys map[string]bool) {
+	keys[e.key] = true
+	if e.orderKey != "" {
+		keys[e.orderKey] = true
+	}
 }
 
 // attempts says how often the change may have been tried. A crash may have been another change's.

@@ -195,6 +195,9 @@ func (g *group) tryJoin(ctx context.Context, a *api) ([]*consumerState, error) {
 	noted := first.config.Metadata
 	count, _ := strconv.Atoi(noted["mnc.count"]) // joinPartition rejects a foreign consumer
 	g.partitions = partitions{noted["mnc.filter"], max(count, 1)}
+	if err := g.checkFit(noted); err != nil {
+		return nil, err
+	}
 	if g.floorSeq, err = strconv.ParseInt(noted["mnc.floor"], 10, 64); err != nil && first.consumerSeq == 0 {
 		g.floorSeq = g.stream().State.LastSeq
 	}
@@ -208,6 +211,21 @@ func (g *group) tryJoin(ctx context.Context, a *api) ([]*consumerState, error) {
 		}
 	}
 	return states, g.checkSubjects(ctx, a)
+}
+
+// checkFit fails if an operator has to adapt the worker to these options.
+func (g *group) checkFit(noted map[string]string) error {
+	name, text, problem := g.options.Name, g.options.selection.text, ""
+	switch {
+	case noted["mnc.worker"] == name && noted["mnc.collection"] != text:
+		problem = "exists for another collection or list, " + noted["mnc.collection"]
+	case g.partitions.count > 1 && g.options.OrderBy != nil:
+		problem = "has partitions, across which OrderBy can't keep an order"
+	default:
+		return nil
+	}
+	return fmt.Errorf("the worker %s %s: to change that and keep its backlog, stop its replicas and run "+
+		"`mnc workers set-collections %[1]s '%[3]s'`", name, problem, text)
 }
 
 // createFirst returns errUnpublished if the collection's subjects are still unknown.
@@ -280,7 +298,7 @@ func (g *group) choosePartitions(ctx context.Context, a *api) (partitions, error
 			return partitions{}, cmp.Or(err, errUnpublished)
 		}
 		return partitions{defaults[0], 1}, nil
-	case known.partitions.count > 0:
+	case known.partitions.count > 0 && g.options.OrderBy == nil:
 		if events, err := a.sample(ctx, known.subject, g.startSeq); err != nil || known.partitions.fit(events...) {
 			return known.partitions, err
 		}

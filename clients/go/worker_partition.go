@@ -255,6 +255,10 @@ func (p *partition) toEntry(m *message) *entry {
 		e.state, e.key = entryDone, strconv.FormatInt(m.seq, 10)
 	} else if e.change.Key != "" {
 		e.key = e.collection + " " + e.change.Key
+		if p.options.OrderBy != nil {
+			e.setOrderKey(p.options.OrderBy, p.options.AcceptUnreadable)
+		}
+		noteIfUndescribed(e.message, &e.change)
 	}
 	return e
 }

@@ -5,6 +5,7 @@ import (
 	"math"
 	"reflect"
 	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -140,6 +141,7 @@ func (r *workerCore) receive(argument []byte) {
 	metadata := &nats.MsgMetadata{Timestamp: time.Unix(0, 0)}
 	e := &entry{message: &message{metadata: metadata}, receivedAt: r.now, maxBatch: 1}
 	r.unpack(argument, &e.seq, &metadata.Sequence.Consumer, &metadata.NumDelivered, &e.key, &pin)
+	e.key, e.orderKey, _ = strings.Cut(e.key, "/")
 	e.reply, e.earlierDeliveries = &nats.Msg{Header: nats.Header{"Nats-Pin-Id": {pin}}}, e.deliveries()-1
 	if e.key != "" {
 		e.maxBatch = r.BatchSize

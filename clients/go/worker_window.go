@@ -219,10 +219,10 @@ func (w *window) skipHandled() {
 		earlier := w.disowned[e.seq]
 		isHandled := earlier != nil && earlier.state == entryDone &&
 			earlier.stored().Equal(e.stored()) && e.earlierDeliveries == earlier.deliveries()
-		if isHandled && !repeated[e.key] {
+		if isHandled && !e.isAmong(repeated) {
 			e.state = entryDone
 		} else {
-			repeated[e.key] = true
+			e.addTo(repeated)
 		}
 	}
 	w.disowned = nil
@@ -332,13 +332,13 @@ func (w *window) continueReclaiming(r *consumerReading) []int64 {
 func (w *window) heads() (heads []*entry) {
 	seen := map[string]bool{}
 	for index, e := range w.entries {
-		if e.isWaiting() && !seen[e.key] && (e.key != "" || index == 0) {
+		if e.isWaiting() && !e.isAmong(seen) && (e.key != "" || index == 0) {
 			heads = append(heads, e)
 		}
 		if e.key == "" || !w.isKeyed {
 			break
 		}
-		seen[e.key] = true
+		e.addTo(seen)
 	}
 	return heads
 }
@@ -352,12 +352,12 @@ func (w *window) nextBatch(now time.Time) (batch []*entry) {
 			return []*entry{e}
 		case e.key == "":
 			return batch
-		case isReady && !blocked[e.key] && len(batch) < e.batchLimit():
+		case isReady && !e.isAmong(blocked) && len(batch) < e.batchLimit():
 			if batch, limit = append(batch, e), min(limit, e.batchLimit()); len(batch) >= limit {
 				return batch
 			}
 		case w.isKeyed:
-			blocked[e.key] = true
+			e.addTo(blocked)
 		default:
 			return batch
 		}
@@ -377,16 +377,20 @@ func (w *window) nextAcknowledgements(now time.Time) []*entry {
 	}
 	var handled []*entry
 	blocked, seen := map[string]bool{}, map[string]bool{}
-	postponed := map[string]*entry{} // the newest change of each document that has several
+	newest := map[string]*entry{} // of each key that has several changes
 	for _, e := range w.entries[:end] {
-		if e.state != entryDone {
-			blocked[e.key] = true
-		} else if !blocked[e.key] {
-			if seen[e.key] {
-				postponed[e.key] = e
-			}
-			handled, seen[e.key] = append(handled, e), true
+		if e.state != entryDone || e.isAmong(blocked) {
+			e.addTo(blocked)
+			continue
 		}
+		if seen[e.key] {
+			newest[e.key] = e
+		}
+		if e.orderKey != "" && seen[e.orderKey] {
+			newest[e.orderKey] = e
+		}
+		e.addTo(seen)
+		handled = append(handled, e)
 	}
-	return slices.DeleteFunc(handled, func(e *entry) bool { return postponed[e.key] == e })
+	return slices.DeleteFunc(handled, func(e *entry) bool { return newest[e.key] == e || newest[e.orderKey] == e })
 }

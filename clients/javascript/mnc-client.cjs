@@ -2350,7 +2350,7 @@ function toRegExp(glob) {
 var [MIN_WINDOW, MAX_WINDOW] = [1e3, 1e4];
 var NAMES = [
   ...["signal", "state", "operations", "fromNow", "startSequence", "waitForStream"],
-  ...["concurrency", "batchSize", "batchWaitMs", "window", "timeoutMs", "retryDelayMs"],
+  ...["concurrency", "orderBy", "batchSize", "batchWaitMs", "window", "timeoutMs", "retryDelayMs"],
   ...["maxAttempts", "onGiveUp", "onLost", "acceptUnreadable", "ackWaitMs", "apiPrefix"]
 ];
 var Options = class {
@@ -2370,6 +2370,7 @@ var Options = class {
     this.startSequence = given.startSequence ?? 0;
     this.waitForStream = given.waitForStream;
     this.concurrency = given.concurrency ?? 1;
+    this.orderBy = given.orderBy;
     this.batchSize = given.batchSize ?? 0;
     this.batchWaitMs = Number(given.batchWaitMs ?? 100);
     this.window = given.window ?? 0;
@@ -2391,6 +2392,10 @@ var Options = class {
     }
     if (import_node_util3.types.isGeneratorFunction(this.handler)) {
       throw new TypeError("the handler is a generator, so it would never run: remove the `*`");
+    }
+    const { orderBy } = this;
+    if (orderBy && (typeof orderBy !== "function" || import_node_util3.types.isAsyncFunction(orderBy))) {
+      throw new TypeError("`orderBy` must be a function of the change, without `async`");
     }
     if (!/^[\w-]{1,200}$/.test(this.name ?? "")) {
       throw new TypeError(`"${this.name}" is not a worker's name: use letters, digits, - and _`);
@@ -2712,6 +2717,7 @@ var Group = class {
       "mnc.floor": floor
     } = first.metadata;
     this.partitions = new Partitions(pattern, Number(count));
+    this.#checkFit(first.metadata);
     this.floorSeq = Number(floor ?? (first.consumerSeq ? 0 : this.streamState.lastSeq));
     this.#startSeq = first.config.opt_start_seq ?? 1;
     this.ackWaitMs = (first.config.ack_wait ?? 0) / NS_PER_MS;
@@ -2721,6 +2727,23 @@ var Group = class {
     }
     await this.#checkSubjects(api);
     return states;
+  }
+  /**
+   * Throw if an operator has to adapt the worker to these options.
+   *
+   * @param {Record<string, string>} noted
+   */
+  #checkFit(noted) {
+    const { text } = this.#options.selection;
+    let problem;
+    if (noted["mnc.worker"] === this.name && noted["mnc.collection"] !== text) {
+      problem = `exists for another collection or list, ${noted["mnc.collection"]}`;
+    } else if (this.partitions.count > 1 && this.#options.orderBy) {
+      problem = "has partitions, across which `orderBy` can't keep an order";
+    } else return;
+    throw new Error(
+      `the worker ${this.name} ${problem}: to change that and keep its backlog, stop its replicas and run \`mnc workers set-collections ${this.name} '${text}'\``
+    );
   }
   /**
    * Return null if the collection's subjects are still unknown.
@@ -2786,7 +2809,7 @@ var Group = class {
       return (await sample(api, defaults[0], 1)).length ? new Partitions(defaults[0], 1) : null;
     }
     const { subject, partitions } = known;
-    if (partitions) {
+    if (partitions && !this.#options.orderBy) {
       const events = await sample(api, subject, this.#startSeq);
       if (events.every((event) => partitions.fit(event))) return partitions;
     }
@@ -3118,6 +3141,14 @@ function callHandler({ handler, passesSignal, timeoutMs }, argument) {
 
 // src/worker/entry.mjs
 var Entry = class {
+  /** A second key, from `orderBy`; empty if there is none. */
+  orderKey = "";
+  /**
+   * What `orderBy` has thrown. Every attempt fails with it.
+   *
+   * @type {{error: unknown} | null}
+   */
+  orderError = null;
   /** Whether every partition receives the message. */
   isShared = false;
   /**
@@ -3159,6 +3190,19 @@ var Entry = class {
     this.receivedAtMs = receivedAtMs;
     this.earlierDeliveries = message.info.deliveryCount - 1;
     this.maxBatch = this.key ? maxBatch : 1;
+  }
+  /**
+   * Say whether the change has one of the keys that `addTo` has collected.
+   *
+   * @param {Set<string>} keys
+   */
+  isAmong(keys) {
+    return keys.has(this.key) || this.orderKey !== "" && keys.has(this.orderKey);
+  }
+  /** @param {Set<string>} keys */
+  addTo(keys) {
+    keys.add(this.key);
+    if (this.orderKey) keys.add(this.orderKey);
   }
   /** How often the consumer has delivered the message, including the latest time. */
   get deliveries() {
@@ -3906,7 +3950,8 @@ var Attempts = class {
     const unreadable = !acceptUnreadable && changes.find((it) => it.action === "unreadable");
     const argument = batchSize ? changes : changes[0];
     if (!this.#mayStart(first)) return null;
-    const thrown = unreadable || await callHandler(this.#options, argument);
+    const unordered = batch.find((it) => it.orderError)?.orderError;
+    const thrown = unreadable || unordered || await callHandler(this.#options, argument);
     if (!thrown) {
       const windows = replica.partitions.map((it) => it.window);
       this.#policy.succeed(call, windows, replica.scheduler.running.size);
@@ -4124,6 +4169,27 @@ var Attempts = class {
   }
 };
 
+// src/worker/ordering.mjs
+function setOrderKey(entry, { orderBy, acceptUnreadable }) {
+  if (entry.message.headers?.has("Mnc-Payload")) {
+    entry.key = "";
+    return;
+  }
+  const { change } = entry;
+  const mayBeOutbox = change.action === "unreadable" && !acceptUnreadable;
+  try {
+    const key = orderBy?.(mayBeOutbox ? asOutboxMessage(change) : change) ?? "";
+    const value = (
+      /** @type {any} */
+      key.toJSON?.() ?? key
+    );
+    const text = typeof value === "object" ? JSON.stringify(value) : String(value);
+    entry.orderKey = text && `$${text}`;
+  } catch (error) {
+    entry.orderError = { error };
+  }
+}
+
 // src/worker/reporting.mjs
 var import_promises7 = require("node:timers/promises");
 async function keepReporting(replica) {
@@ -4329,8 +4395,8 @@ var Window = class {
     for (const [seq, entry] of this.entries) {
       const earlier = this.#disowned.get(seq);
       const isHandled = earlier?.state === "done" && earlier.message.timestampNanos === entry.message.timestampNanos && earlier.deliveries === entry.earlierDeliveries;
-      if (isHandled && !repeated.has(entry.key)) entry.state = "done";
-      else repeated.add(entry.key);
+      if (isHandled && !entry.isAmong(repeated)) entry.state = "done";
+      else entry.addTo(repeated);
     }
     this.#disowned.clear();
   }
@@ -4443,9 +4509,9 @@ var Window = class {
   *heads() {
     const seen = /* @__PURE__ */ new Set();
     for (const entry of this.entries.values()) {
-      if (entry.state === "waiting" && (entry.key ? !seen.has(entry.key) : !seen.size)) yield entry;
+      if (entry.state === "waiting" && (entry.key ? !entry.isAmong(seen) : !seen.size)) yield entry;
       if (!entry.key || !this.#isKeyed) return;
-      seen.add(entry.key);
+      entry.addTo(seen);
     }
   }
   /**
@@ -4461,10 +4527,10 @@ var Window = class {
     for (const entry of this.entries.values()) {
       const isReady = entry.state === "waiting" && entry.retryAtMs <= nowMs;
       if (!entry.key) return isReady && !batch.length && !blocked.size ? [entry] : batch;
-      if (isReady && !blocked.has(entry.key) && batch.length < entry.batchLimit) {
+      if (isReady && !entry.isAmong(blocked) && batch.length < entry.batchLimit) {
         limit = Math.min(limit, entry.batchLimit);
         if (batch.push(entry) >= limit) break;
-      } else if (this.#isKeyed) blocked.add(entry.key);
+      } else if (this.#isKeyed) entry.addTo(blocked);
       else break;
     }
     return batch;
@@ -4479,16 +4545,20 @@ var Window = class {
     if (isCounting || !this.isLeased(nowMs)) return [];
     const entries = this.list();
     const end = entries.findLastIndex((it) => it.state === "done") + 1;
-    const handled = /* @__PURE__ */ new Map();
+    const handled = [];
     const blocked = /* @__PURE__ */ new Set();
+    const newest = /* @__PURE__ */ new Map();
     for (const entry of entries.slice(0, end)) {
-      if (entry.state !== "done") blocked.add(entry.key);
-      if (blocked.has(entry.key)) continue;
-      const earlier = handled.get(entry.key);
-      if (earlier) earlier.push(entry);
-      else handled.set(entry.key, [entry]);
+      if (entry.state !== "done" || entry.isAmong(blocked)) {
+        entry.addTo(blocked);
+        continue;
+      }
+      handled.push(entry);
+      newest.set(entry.key, newest.has(entry.key) && entry);
+      if (entry.orderKey) newest.set(entry.orderKey, newest.has(entry.orderKey) && entry);
     }
-    return [...handled.values()].flatMap((it) => it.length > 1 ? it.slice(0, -1) : it);
+    const postponed = new Set(newest.values());
+    return handled.filter((it) => !postponed.has(it));
   }
 };
 
@@ -4694,7 +4764,7 @@ var Partition = class {
   #toEntry(message) {
     const { partitions } = this.#group;
     if (!partitions.fit(message)) throw this.#group.subjectsChanged();
-    const { selection, batchSize } = this.#replica.options;
+    const { selection, batchSize, orderBy } = this.#replica.options;
     const { headers, seq } = message;
     const maxBatch = headers?.has("Mnc-Payload") ? 1 : batchSize || 1;
     const change = decodeEvent(message, message.data);
@@ -4704,7 +4774,7 @@ var Partition = class {
     if (!collection || !selection.hasOperation(change)) {
       entry.state = "done";
       entry.key = String(seq);
-    }
+    } else if (entry.key && orderBy) setOrderKey(entry, this.#replica.options);
     return entry;
   }
   // --- comparing the window with the consumer ----------------------------------------------------

@@ -34,13 +34,15 @@ class Core {
     this.window.notePull(this.nowMs);
   }
 
-  receive([seq, consumerSeq, count, key, pin]) {
+  receive([seq, consumerSeq, count, keys, pin]) {
+    const [key, orderKey = ""] = keys.split("/");
     const message = new Message({
       reply: `$JS.ACK.cs.w.${count}.${seq}.${consumerSeq}.0.0`,
       headers: new Map(pin ? [["Nats-Pin-Id", pin]] : []),
       data: new Uint8Array(1),
     });
-    this.window.receive(new Entry(message, { key }, "users", this.nowMs, this.settings.batch_size));
+    const entry = new Entry(message, { key }, "users", this.nowMs, this.settings.batch_size);
+    this.window.receive(Object.assign(entry, { orderKey }));
   }
 
   confirm({ state, metadata, missing, asked, reported }) {

@@ -63,7 +63,8 @@ class Core:
         self.window.note_pull(self._now_s)
 
     def _receive(self, delivery: Sequence[Any]) -> None:
-        seq, consumer_seq, count, key, pin = delivery
+        seq, consumer_seq, count, keys, pin = delivery
+        key, _, order_key = keys.partition("/")
         message: Any = SimpleNamespace(
             reply=f"$JS.ACK.cs.w.{count}.{seq}.{consumer_seq}.0.0",
             headers={"Nats-Pin-Id": pin} if pin else {},
@@ -71,6 +72,7 @@ class Core:
         )
         size = self._settings.batch_size if key else 1
         entry = Entry(Delivery.of(message), _CHANGE, "users", key, self._now_s, count - 1, size)
+        entry.order_key = order_key
         self.window.receive(entry)
 
     def _confirm(self, read: Json) -> Json:

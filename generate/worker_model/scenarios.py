@@ -106,6 +106,11 @@ def _slow_call_at_a_leader_change(world: World) -> None:
     world.publish("bcb")
 
 
+def _changing_order_keys(world: World) -> None:
+    world.publish(["a/X", "b/X", "b/Y", "c/Y", "d/Z", "a", "e/Z", "f/Z", "f/W", "g/W", "h"])
+    world.fail_if(lambda it: it.began_at_s < 4)
+
+
 def _random_faults(world: World) -> None:
     world.run_with_faults(25)
 
@@ -122,5 +127,7 @@ _SCENARIOS: Final[Sequence[tuple[Callable[[World], None], Settings, int]]] = (
     (_change_that_kills, Settings(max_attempts=2, ack_wait_s=5), 1),
     (_change_that_kills, _BATCHES._replace(max_attempts=3, ack_wait_s=5), 1),
     (_slow_call_at_a_leader_change, _CONCURRENT, 2),
+    (_changing_order_keys, _CONCURRENT, 1),
+    (_changing_order_keys, _BATCHES, 1),
     (_random_faults, _BATCHES._replace(ack_wait_s=10), 2),
 )

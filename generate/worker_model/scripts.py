@@ -1,6 +1,6 @@
 """Interleavings that are too rare for a short random run. Each name is a claim."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
 from generate.programs import GeneratorError
@@ -22,7 +22,9 @@ class ScriptedReplica:
         """Take a step of `Core` now."""
         return self.core.step(self.now_s, name, argument)
 
-    def receive(self, keys: str, first: int = 1, *, after: int = 0, count: int = 1) -> None:
+    def receive(
+        self, keys: Sequence[str], first: int = 1, *, after: int = 0, count: int = 1
+    ) -> None:
         """Deliver messages from `first` on, `after` so many additional deliveries."""
         for seq, key in enumerate(keys, first):
             self.step("receive", [seq, seq + after, count, key, "own"])
@@ -40,7 +42,7 @@ class ScriptedReplica:
         }
         return self.step("confirm", reading)
 
-    def hold(self, keys: str) -> None:
+    def hold(self, keys: Sequence[str]) -> None:
         """Get a complete window."""
         self.receive(keys)
         self.confirm(len(keys), len(keys))
@@ -232,3 +234,11 @@ def _a_reclaimed_pin_proves_no_claim(it: ScriptedReplica) -> None:
     _expect(it.start(), [[2]])
     it.step("remove", [1, 2])
     _expect(it.confirm(3, 1, after=1, floor=2, pin="other")["recalled"], [])
+
+
+@SCRIPTS.append
+def _the_newest_change_of_an_order_key_is_acknowledged_last(it: ScriptedReplica) -> None:
+    it.hold(["a/X", "b/X", "c/Y", "d/X", "d/Z", "e/Z", "f/W"])
+    _expect(it.start(), [[1, 2, 3], [7]])
+    it.step("succeed", 0)
+    _expect(it.step("acknowledge"), [1, 3])

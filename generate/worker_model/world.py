@@ -1,6 +1,6 @@
 """Run replicas beside a consumer, inject faults, and check the order of every call."""
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from itertools import pairwise
 from random import Random
 from typing import Final
@@ -12,6 +12,9 @@ from generate.worker_model.replica import Attempt, Replica
 
 _TICK_S: Final = 1 / 32
 """Exact in binary, in milliseconds and in nanoseconds, so that no client rounds differently."""
+
+WITH_ORDER_KEYS: Final = [it + key for it in "abcdef" * 3 for key in ("", "/X", "/Y", "/Z")]
+"""Documents whose order keys change, or are missing."""
 
 
 class World:
@@ -37,7 +40,7 @@ class World:
         return self.attempts[-1].replica
 
     def publish(self, keys: Iterable[object]) -> None:
-        """Add a change for each key. An empty key is a barrier."""
+        """Add a change for each key. An empty key is a barrier, and `a/X` has the order key X."""
         self.consumer.keys += map(str, keys)
 
     def fail_if(self, condition: Callable[[Attempt], bool]) -> None:
@@ -67,7 +70,7 @@ class World:
             self.run(_TICK_S)
         return self.now_s - began_at_s
 
-    def run_with_faults(self, seconds: int) -> None:
+    def run_with_faults(self, seconds: int, keys: Sequence[str] = "abcdef" * 12) -> None:
         """Publish to a few documents, while handlers fail or hang and the replicas suffer."""
         random = self.random
 
@@ -77,7 +80,7 @@ class World:
 
         self.handler = handler
         for _ in range(4 * seconds):
-            self.publish(random.choices(["", *"abcdef" * 12], k=random.choice([0, 0, 0, 1, 2])))
+            self.publish(random.choices(["", *keys], k=random.choice([0, 0, 0, 1, 2])))
             self.run(0.25)
             if random.random() < 0.08:
                 self._inject(random.choice([it for it in self.replicas if it.is_alive]))
@@ -115,8 +118,8 @@ class World:
         for seq in sorted({*pending, *seqs}):
             key = keys[seq - 1] if self.settings.concurrency > 1 else ""
             if seq not in seqs:
-                passed.add(key)
-            elif seq not in pending or passed & {key, ""} or (passed and not key):
+                passed.update(key.split("/"))
+            elif seq not in pending or passed & {*key.split("/"), ""} or (passed and not key):
                 raise GeneratorError(f"message {seq} is out of order at {self.now_s} s")
         self.attempts.append(attempt)
         if attempt.outcome != "given up":

@@ -7,6 +7,7 @@ Each language has a worker program with this protocol:
   `collection` is a string or a list. With `broken`, its handler always fails. With `stopsIfLost`,
   its callback for missed changes ends the worker. With `bson`, each step also has `bson_id` and
   `bson_document`, which it has converted back to canonical Extended JSON.
+  With `orders`, the key of a change is its document's `order`; the function fails without one.
 - The document directs the handler: it waits until the file `gate` exists, kills its process if the
   document has `kills`, and fails in the first `failures` attempts and while the file `outage`
   exists. With `unskippable`, giving up fails too. A batch does that for each change in turn, and is

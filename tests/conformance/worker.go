@@ -20,10 +20,10 @@ import (
 
 var options struct {
 	mnc.Worker
-	URL                                       string
-	Collection                                json.RawMessage // a string or a list
-	RetryDelayMs, AckWaitMs, TimeoutMs        time.Duration
-	Skips, Decodes, Broken, StopsIfLost, BSON bool
+	URL                                               string
+	Collection                                        json.RawMessage // a string or a list
+	RetryDelayMs, AckWaitMs, TimeoutMs                time.Duration
+	Skips, Decodes, Broken, StopsIfLost, BSON, Orders bool
 }
 
 func report(step string, c mnc.Change, batch int) error {
@@ -120,6 +120,13 @@ func main() {
 	worker.RetryDelay, worker.AckWait = options.RetryDelayMs*time.Millisecond, options.AckWaitMs*time.Millisecond
 	if options.Skips {
 		worker.OnGiveUp = giveUp
+	}
+	if options.Orders {
+		worker.OrderBy = func(change mnc.Change) (string, error) {
+			var document struct{ Order *string }
+			err := json.Unmarshal(change.Document, &document)
+			return *document.Order, err
+		}
 	}
 	if options.StopsIfLost {
 		worker.OnLost = func(_ context.Context, loss error) error { return loss }

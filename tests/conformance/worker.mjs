@@ -52,9 +52,9 @@ async function giveUp(change) {
   throw new Error("the dead letter was not stored");
 }
 
-const { url, collection, name, skips, decodes, broken, stopsIfLost, bson, ...options } = JSON.parse(
-  process.argv[2],
-);
+const { url, collection, name, skips, decodes, broken, stopsIfLost, bson, orders, ...options } =
+  JSON.parse(process.argv[2]);
+if (orders) options.orderBy = (change) => change.document.order.toString();
 const { EJSON } = bson ? await import("bson") : {};
 const { host: servers, username: user, password: pass } = new URL(url);
 const reconnects = { maxReconnectAttempts: -1, reconnectTimeWait: 100, waitOnFirstConnect: true };

@@ -84,6 +84,7 @@ async def main():
         operations=options["operations"],
         wait_for_stream=options["waitForStream"],
         concurrency=options["concurrency"],
+        **({"order_by": lambda it: it.document["order"]} if "orders" in options else {}),
         batch_size=options["batchSize"],
         window=options["window"],
         timeout_s=options["timeoutMs"] / 1000,

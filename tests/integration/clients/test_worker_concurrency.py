@@ -305,3 +305,28 @@ def test_a_concurrent_worker_rejects_a_nats_server_older_than_2_11(start_own_nat
     nats = start_own_nats(version=OLD_SERVERS[0])
     ask_jetstream(nats.url, "STREAM.CREATE.cs", {"name": "cs", "subjects": ["cs.>"]})
     serve(nats, **_PARALLEL).expect_exit(1, r"nats-server 2\.11 or newer")
+
+
+def test_changes_with_one_key_stay_in_order_across_documents_and_partitions(
+    start_stream, serve, tmp_path
+):
+    """A large payload's key is unknown at first, so that change waits for all earlier ones."""
+    stream = start_stream(NATS_SUBJECT=_PARTITIONED)
+    serve(stream.nats, suffix="-partitioned").pull(stream).stop()
+    serve(stream.nats, suffix="-partitioned", orders=True).expect_exit(1, "set-collections")
+    services = serve(stream.nats, orders=True, maxAttempts=2, skips=True, **_PARALLEL, **_PATIENT)
+    stream.deployment.db.users.insert_many(
+        [
+            {"_id": "paid", "order": "1", "gate": str(tmp_path / "gate")},
+            {"_id": "packed", "order": "1"},
+            {"_id": "other", "order": "2"},
+            {"_id": "keyless"},
+            {"_id": "shipped", "order": "1", "label": "x" * 2**20},
+            {"_id": "closed", "order": "1"},
+        ]
+    )
+    services.reach("skipped", key="keyless").reach("handled", key="other")
+    (tmp_path / "gate").touch()
+    for each in services.reach("handled", key="closed"):
+        handled = [it["key"] for it in each.steps("handled")]
+        assert handled == ["other", "paid", "packed", "shipped", "closed"], each.name

@@ -352,7 +352,9 @@ def test_a_misconfigured_worker_exits_or_logs_a_warning(unlinked, serve):
     """
     unlinked.insert([1])
     running = serve(unlinked.nats).expect([1])
-    serve(unlinked.nats, user="admin", collection="idle").expect_exit(1, "another collection")
+    serve(unlinked.nats, user="admin", collection="idle").expect_exit(
+        1, "set-collections .* 'idle'"
+    )
     for each in running:
         unlinked.ask(f"CONSUMER.DELETE.cs.{each.name}")
     serve(unlinked.nats, user="reader").expect_exit(1, "permission.*CONSUMER.INFO")

@@ -199,3 +199,25 @@ def test_a_worker_that_cannot_be_repartitioned_gets_its_changes_by_a_restart_and
     )
     with RunningWorker(deployment) as worker:
         worker.wait_for(["old subject", "new subject"])
+
+
+def test_a_release_can_add_a_collection_and_be_rolled_back_without_losing_the_backlog(deploy):
+    deployment = deploy(collections=("users", "refunds"), **_partitions(2))
+    connector = deployment.start_ready()
+    with RunningWorker(deployment, from_now=True):
+        deployment.db.refunds.insert_one({"_id": "old refund"})
+        wait_until(lambda: connector.counted("events_published") == 1, what="the refund")
+    _publish(deployment, connector, range(5))
+    misspelt = _run(deployment, "set-collections", "mailer", "users,refnds", "-y", exit_code=1)
+    assert "no position marker for refnds" in misspelt
+    assert "5 changes" in _run(deployment, "set-collections", "mailer", "users, refunds", "-y")
+    deployment.db.refunds.insert_one({"_id": "refund"})
+    with RunningWorker(deployment, collection=["users", "refunds"], from_now=True) as worker:
+        worker.wait_for(["refund"])
+    assert worker.handled == [*range(5), "refund"]
+
+    _publish(deployment, connector, ["during the rollback"])
+    assert "only refunds selects" in _run(deployment, "set-collections", "mailer", "users", "-y")
+    with RunningWorker(deployment, from_now=True) as worker:
+        worker.wait_for(["during the rollback"])
+    assert worker.handled == ["during the rollback"]

@@ -6,7 +6,7 @@ The model checks the order at the start of every call.
 import pytest
 from generate.worker_model.core import Settings
 from generate.worker_model.scripts import SCRIPTS, ScriptedReplica
-from generate.worker_model.world import World
+from generate.worker_model.world import WITH_ORDER_KEYS, World
 from tests.support.soak import seeds
 
 _CONCURRENT = Settings(window=40, concurrency=4)
@@ -25,6 +25,15 @@ def test_every_change_is_handled_in_order_despite_random_faults(settings, seed):
     world.finish(within_s=40 if settings.window > 1 else 90)
     ended = {*world.seqs("handled"), *world.seqs("given up")}
     assert ended == {*range(1, len(world.consumer.keys) + 1)}
+
+
+@pytest.mark.parametrize("seed", seeds(4, soak=300))
+@pytest.mark.parametrize("batch_size", [1, 4])
+def test_documents_and_order_keys_both_stay_in_order_despite_random_faults(batch_size, seed):
+    world = World(Settings(12, 3, batch_size, ack_wait_s=10), replicas=3, seed=seed)
+    world.run_with_faults(100, WITH_ORDER_KEYS)
+    world.finish(within_s=60)
+    assert {*world.seqs("handled")} == {*range(1, len(world.consumer.keys) + 1)}
 
 
 @pytest.mark.parametrize("script", SCRIPTS)

@@ -141,7 +141,8 @@ export class Attempts {
     const unreadable = !acceptUnreadable && changes.find((it) => it.action === "unreadable");
     const argument = batchSize ? changes : changes[0];
     if (!this.#mayStart(first)) return null; // nothing may be awaited before the handler's call
-    const thrown = unreadable || (await callHandler(this.#options, argument));
+    const unordered = batch.find((it) => it.orderError)?.orderError;
+    const thrown = unreadable || unordered || (await callHandler(this.#options, argument));
     if (!thrown) {
       const windows = replica.partitions.map((it) => it.window);
       this.#policy.succeed(call, windows, replica.scheduler.running.size);

@@ -5,6 +5,14 @@
 
 /** An unacknowledged message that this replica holds. */
 export class Entry {
+  /** A second key, from `orderBy`; empty if there is none. */
+  orderKey = "";
+  /**
+   * What `orderBy` has thrown. Every attempt fails with it.
+   *
+   * @type {{error: unknown} | null}
+   */
+  orderError = null;
   /** Whether every partition receives the message. */
   isShared = false;
   /**
@@ -51,6 +59,21 @@ export class Entry {
     this.earlierDeliveries = message.info.deliveryCount - 1;
     /** The worker's batch size, or 1 for a change that always comes alone. */
     this.maxBatch = this.key ? maxBatch : 1;
+  }
+
+  /**
+   * Say whether the change has one of the keys that `addTo` has collected.
+   *
+   * @param {Set<string>} keys
+   */
+  isAmong(keys) {
+    return keys.has(this.key) || (this.orderKey !== "" && keys.has(this.orderKey));
+  }
+
+  /** @param {Set<string>} keys */
+  addTo(keys) {
+    keys.add(this.key);
+    if (this.orderKey) keys.add(this.orderKey);
   }
 
   /** How often the consumer has delivered the message, including the latest time. */

@@ -192,6 +192,7 @@ export class Group {
       "mnc.floor": floor,
     } = first.metadata;
     this.partitions = new Partitions(pattern, Number(count));
+    this.#checkFit(first.metadata);
     this.floorSeq = Number(floor ?? (first.consumerSeq ? 0 : this.streamState.lastSeq));
     this.#startSeq = first.config.opt_start_seq ?? 1;
     this.ackWaitMs = (first.config.ack_wait ?? 0) / NS_PER_MS;
@@ -201,6 +202,25 @@ export class Group {
     }
     await this.#checkSubjects(api);
     return states;
+  }
+
+  /**
+   * Throw if an operator has to adapt the worker to these options.
+   *
+   * @param {Record<string, string>} noted
+   */
+  #checkFit(noted) {
+    const { text } = this.#options.selection;
+    let problem;
+    if (noted["mnc.worker"] === this.name && noted["mnc.collection"] !== text) {
+      problem = `exists for another collection or list, ${noted["mnc.collection"]}`;
+    } else if (this.partitions.count > 1 && this.#options.orderBy) {
+      problem = "has partitions, across which `orderBy` can't keep an order";
+    } else return;
+    throw new Error(
+      `the worker ${this.name} ${problem}: to change that and keep its backlog, stop its ` +
+        `replicas and run \`mnc workers set-collections ${this.name} '${text}'\``,
+    );
   }
 
   /**
@@ -272,7 +292,7 @@ export class Group {
       return (await sample(api, defaults[0], 1)).length ? new Partitions(defaults[0], 1) : null;
     }
     const { subject, partitions } = known;
-    if (partitions) {
+    if (partitions && !this.#options.orderBy) {
       const events = await sample(api, subject, this.#startSeq);
       if (events.every((event) => partitions.fit(event))) return partitions;
     }

@@ -14,6 +14,7 @@ import { Attempts } from "./attempts.mjs";
 import { PRIORITY_GROUP } from "./consumer.mjs";
 import { Entry, inStreamOrder } from "./entry.mjs";
 import { HANDOVER_NOTE, inherit, toNote } from "./handover.mjs";
+import { setOrderKey } from "./ordering.mjs";
 import { MIN_REST_MS } from "./policy.mjs";
 import { PROGRESS_NOTE } from "./progress.mjs";
 import { leaveReport } from "./reporting.mjs";
@@ -247,7 +248,7 @@ export class Partition {
   #toEntry(message) {
     const { partitions } = this.#group;
     if (!partitions.fit(message)) throw this.#group.subjectsChanged();
-    const { selection, batchSize } = this.#replica.options;
+    const { selection, batchSize, orderBy } = this.#replica.options;
     const { headers, seq } = message;
     // A large payload is fetched for one call at a time, to bound the memory. The reference to it
     // has the operation and the key.
@@ -259,7 +260,7 @@ export class Partition {
     if (!collection || !selection.hasOperation(change)) {
       entry.state = "done";
       entry.key = String(seq);
-    }
+    } else if (entry.key && orderBy) setOrderKey(entry, this.#replica.options);
     return entry;
   }
 

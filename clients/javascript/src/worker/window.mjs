@@ -234,8 +234,8 @@ export class Window {
         earlier?.state === "done" &&
         earlier.message.timestampNanos === entry.message.timestampNanos &&
         earlier.deliveries === entry.earlierDeliveries;
-      if (isHandled && !repeated.has(entry.key)) entry.state = "done";
-      else repeated.add(entry.key);
+      if (isHandled && !entry.isAmong(repeated)) entry.state = "done";
+      else entry.addTo(repeated);
     }
     this.#disowned.clear();
   }
@@ -370,9 +370,9 @@ export class Window {
   *heads() {
     const seen = new Set();
     for (const entry of this.entries.values()) {
-      if (entry.state === "waiting" && (entry.key ? !seen.has(entry.key) : !seen.size)) yield entry;
+      if (entry.state === "waiting" && (entry.key ? !entry.isAmong(seen) : !seen.size)) yield entry;
       if (!entry.key || !this.#isKeyed) return;
-      seen.add(entry.key);
+      entry.addTo(seen);
     }
   }
 
@@ -389,10 +389,10 @@ export class Window {
     for (const entry of this.entries.values()) {
       const isReady = entry.state === "waiting" && entry.retryAtMs <= nowMs;
       if (!entry.key) return isReady && !batch.length && !blocked.size ? [entry] : batch;
-      if (isReady && !blocked.has(entry.key) && batch.length < entry.batchLimit) {
+      if (isReady && !entry.isAmong(blocked) && batch.length < entry.batchLimit) {
         limit = Math.min(limit, entry.batchLimit);
         if (batch.push(entry) >= limit) break;
-      } else if (this.#isKeyed) blocked.add(entry.key);
+      } else if (this.#isKeyed) entry.addTo(blocked);
       else break;
     }
     return batch;
@@ -409,16 +409,19 @@ export class Window {
     if (isCounting || !this.isLeased(nowMs)) return [];
     const entries = this.list();
     const end = entries.findLastIndex((it) => it.state === "done") + 1;
-    /** @type {Map<string, Entry[]>} */
-    const handled = new Map();
+    const handled = [];
     const blocked = new Set();
+    const newest = new Map(); // of each key that has several changes
     for (const entry of entries.slice(0, end)) {
-      if (entry.state !== "done") blocked.add(entry.key);
-      if (blocked.has(entry.key)) continue;
-      const earlier = handled.get(entry.key);
-      if (earlier) earlier.push(entry);
-      else handled.set(entry.key, [entry]);
+      if (entry.state !== "done" || entry.isAmong(blocked)) {
+        entry.addTo(blocked);
+        continue;
+      }
+      handled.push(entry);
+      newest.set(entry.key, newest.has(entry.key) && entry);
+      if (entry.orderKey) newest.set(entry.orderKey, newest.has(entry.orderKey) && entry);
     }
-    return [...handled.values()].flatMap((it) => (it.length > 1 ? it.slice(0, -1) : it));
+    const postponed = new Set(newest.values());
+    return handled.filter((it) => !postponed.has(it));
   }
 }

@@ -24,6 +24,10 @@ class Entry:
     """How often the message had been delivered when it entered the window."""
     max_batch: int
     """The worker's batch size, or 1 for a change that always comes alone."""
+    order_key: str = ""
+    """A second key, from `order_by`; empty if there is none."""
+    order_error: Exception | None = None
+    """What `order_by` has raised. Every attempt fails with it."""
     is_shared: bool = False
     """Whether every partition receives the message."""
     state: Literal["waiting", "running", "failed", "done"] = "waiting"
@@ -40,6 +44,15 @@ class Entry:
     """How many replicas have received the change, and neither answered nor handed it over."""
     suspicion: Literal["", "suspect", "culprit"] = ""
     """Whether the change may have killed a replica, or has done so while it ran alone."""
+
+    def is_among(self, keys: set[str]) -> bool:
+        """Return whether the change has one of the keys that `add_to` has collected."""
+        return self.key in keys or (self.order_key != "" and self.order_key in keys)
+
+    def add_to(self, keys: set[str]) -> None:
+        keys.add(self.key)
+        if self.order_key:
+            keys.add(self.order_key)
 
     @property
     def attempts(self) -> int:

@@ -10,6 +10,16 @@ export class Entry {
      * @param {number} maxBatch
      */
     constructor(message: Message, change: DeliveredChange, collection: string, receivedAtMs: number, maxBatch: number);
+    /** A second key, from `orderBy`; empty if there is none. */
+    orderKey: string;
+    /**
+     * What `orderBy` has thrown. Every attempt fails with it.
+     *
+     * @type {{error: unknown} | null}
+     */
+    orderError: {
+        error: unknown;
+    } | null;
     /** Whether every partition receives the message. */
     isShared: boolean;
     /**
@@ -47,6 +57,14 @@ export class Entry {
     earlierDeliveries: number;
     /** The worker's batch size, or 1 for a change that always comes alone. */
     maxBatch: number;
+    /**
+     * Say whether the change has one of the keys that `addTo` has collected.
+     *
+     * @param {Set<string>} keys
+     */
+    isAmong(keys: Set<string>): boolean;
+    /** @param {Set<string>} keys */
+    addTo(keys: Set<string>): void;
     /** How often the consumer has delivered the message, including the latest time. */
     get deliveries(): number;
     /** How often the change may have been tried. A crash may have been another change's. */

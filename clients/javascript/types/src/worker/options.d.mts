@@ -10,6 +10,8 @@
  * @property {number} [startSequence] Skip the changes before this stream sequence number.
  * @property {boolean} [waitForStream] Wait for a missing stream instead of failing.
  * @property {number} [concurrency] How many calls run at once, for different documents.
+ * @property {(change: DeliveredChange<Document>) => unknown} [orderBy] Changes for which it returns
+ *   the same key stay in order, too. If it throws, the change fails.
  * @property {number} [window] How many unhandled changes a replica holds of each partition.
  * @property {number} [timeoutMs] After this time, a call has failed, and its signal is aborted.
  * @property {number} [retryDelayMs] The first backoff, by default 1,000. It doubles up to six times.
@@ -45,6 +47,7 @@ export class Options {
     startSequence: number;
     waitForStream: boolean | undefined;
     concurrency: number;
+    orderBy: ((change: DeliveredChange<any>) => unknown) | undefined;
     batchSize: number;
     batchWaitMs: number;
     window: number;
@@ -95,6 +98,11 @@ export type WorkOptions<Document = Record<string, unknown>> = {
      * How many calls run at once, for different documents.
      */
     concurrency?: number | undefined;
+    /**
+     * Changes for which it returns
+     * the same key stay in order, too. If it throws, the change fails.
+     */
+    orderBy?: ((change: DeliveredChange<Document>) => unknown) | undefined;
     /**
      * How many unhandled changes a replica holds of each partition.
      */

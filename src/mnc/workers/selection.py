@@ -1,0 +1,45 @@
+"""Plan another list of collections for a worker. All functions raise NatsError."""
+
+from collections.abc import Sequence
+from dataclasses import replace
+
+from mnc.errors import NatsRefusedError
+from mnc.nats.connection.stream_api import StreamApi
+from mnc.nats.read.durable_consumers import ListedConsumer
+from mnc.workers.layout import Layout, new_configs
+from mnc.workers.restart import Restart, plan_restart, present_layouts
+
+
+def is_name(entry: str) -> bool:
+    """Return whether an entry of a worker's list is neither a glob nor an exclusion."""
+    return not entry.startswith("!") and {"*", "?"}.isdisjoint(entry)
+
+
+async def plan_collections(
+    api: StreamApi, consumers: Sequence[ListedConsumer], old: Sequence[str], new: Sequence[str]
+) -> Restart:
+    """Plan a start without partitions, at the oldest unhandled event of the `old` entries."""
+    own, everything = Layout.of(consumers[0]), Layout(f"{api.stream}.>")
+    for name in filter(is_name, old if own != everything else ()):
+        layouts = await present_layouts(api, name)
+        if layouts and own not in layouts and layouts[-1].pattern not in own.pattern.split():
+            raise NatsRefusedError(
+                f"NATS_SUBJECT has changed, so the worker's backlog of {name} is unknown",
+                remedy="first follow docs/workers.md#lost-changes",
+            )
+    filters = {await _filter_of(api, it) for it in new if is_name(it)}
+    layout = Layout(" ".join(sorted(filters))) if all(map(is_name, new)) else everything
+    plan = await plan_restart(api, consumers, [own], start_seq=None)
+    start_seq, last_seq = plan.configs[0]["opt_start_seq"], (await api.leader_info()).state.last_seq
+    (config,) = new_configs(consumers[0], layout, start_seq=start_seq, last_seq=last_seq)
+    metadata = {**config["metadata"], "mnc.collection": ",".join(new)}
+    return replace(plan, layouts=[layout], configs=[{**config, "metadata": metadata}])
+
+
+async def _filter_of(api: StreamApi, name: str) -> str:
+    if not (layouts := await present_layouts(api, name)):
+        raise NatsRefusedError(
+            f"stream {api.stream} has no position marker for {name}, so its subjects are unknown",
+            remedy="check the name, and let mnc watch the collection first",
+        )
+    return layouts[-1].pattern
