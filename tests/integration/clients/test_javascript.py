@@ -1,6 +1,7 @@
 """Features specific to the JavaScript client: TypeScript types, BSON types and abort signals."""
 
 import json
+import re
 import shutil
 from pathlib import Path
 
@@ -15,6 +16,7 @@ _ROOT = Path(__file__).parents[3]
 _WITHOUT_DETAILS = "1aaff7ff"
 _BABEL = "@babel/plugin-transform-modules-commonjs"
 _TOOLS = ("jest@30", f"{_BABEL}@7", "publint@0.3", "@arethetypeswrong/cli@0.18")
+_OF_OUTBOX = ("mongoose@8", "@opentelemetry/api@1", "@opentelemetry/sdk-trace-node@2")
 
 
 @pytest.fixture(scope="module")
@@ -26,7 +28,16 @@ def project(client_packages, tmp_path_factory):
     manifest = json.loads((_ROOT / "clients" / "javascript" / "package.json").read_text())
     (folder / "package.json").write_text(json.dumps({"dependencies": manifest["devDependencies"]}))
     packages = (client_packages["javascript"], "@nats-io/transport-node", "mongodb@6", "bson@7")
-    run_tool("npm", "install", "--no-audit", "--prefer-offline", *packages, *_TOOLS, cwd=folder)
+    run_tool(
+        "npm",
+        "install",
+        "--no-audit",
+        "--prefer-offline",
+        *packages,
+        *_TOOLS,
+        *_OF_OUTBOX,
+        cwd=folder,
+    )
     return folder
 
 
@@ -89,3 +100,21 @@ def test_a_rejected_promise_or_a_timeout_in_a_handler_counts_as_a_failed_attempt
     """
     unlinked.insert([1])
     run_tool("node", "handlers.mjs", unlinked.nats.url, cwd=project)
+
+
+def test_the_manuals_outbox_leads_from_a_transaction_to_an_ordered_and_traced_handler(
+    project, deploy, start_own_nats
+):
+    blocks = re.findall(r"```\w+\n(.*?)```", (_ROOT / "docs" / "outbox.md").read_text(), re.DOTALL)
+    for name, block in zip(("mnc.toml", "shop.mjs", "billing.mjs"), blocks, strict=True):
+        (project / name).write_text(block)
+    deployment = deploy(
+        nats_server=start_own_nats(),
+        collections=["outbox"],
+        NATS_STREAM_NAME="cs",
+        MNC_CONFIG=str(project / "mnc.toml"),
+    )
+    deployment.start_ready()
+    run_tool(
+        "node", "outbox.mjs", deployment.settings["MONGO_URI"], deployment.nats_url, cwd=project
+    )
