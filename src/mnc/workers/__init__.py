@@ -12,5 +12,6 @@ consumer is treated as a worker with one partition.
 | `progress` | derives a worker's state and its losses from successive listings |
 | `skipping` | decides which changes may be skipped |
 | `restart` | finds out what a new start would skip or repeat |
+| `selection` | the plan for another list of collections |
 | `requests` | skips changes, and deletes or replaces consumers |
 """
