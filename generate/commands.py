@@ -19,6 +19,15 @@ _CODE = re.compile(
 )
 """What a help text means literally: options, settings, JSON, wildcards and HTTP paths."""
 
+_COMMON = (
+    "How long to wait for NATS.",
+    "Only look in this one of the connector's streams.",
+    "Print lines of JSON.",
+    "Print a line of JSON for each ",
+    "Print each ",
+)
+"""How the help texts begin whose options the page's introduction describes."""
+
 
 def reference() -> Iterator[str]:
     """Yield the lines of Markdown for the exit codes and for each command."""
@@ -48,12 +57,16 @@ def _command(command: click.Command, context: click.Context) -> Iterator[str]:
         )
     for paragraph in inspect.cleandoc(command.help or "").split("\n\n"):
         yield from ("", _markdown(paragraph))
-    options = [it.get_help_record(context) for it in command.params if isinstance(it, click.Option)]
+    every = [it for it in command.params if isinstance(it, click.Option)]
+    common = [it for it in every if (it.help or "").startswith(_COMMON)]
+    options = [it.get_help_record(context) for it in every if it not in common]
     if options:
         yield from ("", "| Option | Meaning |", "| --- | --- |")
     for names, meaning in filter(None, options):
         cells = (f"`{names.replace('INTEGER RANGE', 'N')}`", _markdown(_with_plain_notes(meaning)))
         yield "| " + " | ".join(it.replace("|", r"\|") for it in cells) + " |"
+    if common:
+        yield from ("", f"Common options: {', '.join(f'`{it.opts[0]}`' for it in common)}.")
 
 
 def _with_plain_notes(meaning: str) -> str:

@@ -62,7 +62,7 @@ _DEFAULTS = {
 
 def worker_permissions(*, has_partitions=False, has_several_collections=False):
     """Return exactly what the manual grants a worker."""
-    manual = (_HERE.parents[1] / "docs" / "workers.md").read_text()
+    manual = (_HERE.parents[1] / "docs" / "worker-reference.md").read_text()
     block = manual.partition("\n## Permissions\n")[2].split("```")[1]
     if not has_several_collections:
         block = block.partition("# only with " + ("several" if has_partitions else "partitions"))[0]

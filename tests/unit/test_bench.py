@@ -21,9 +21,10 @@ _COMMANDS = {
 _STARTED_BY_OTHERS = {"naive", "naive_trio", "traced_serve"}
 
 
-def test_the_performance_page_cites_every_benchmark():
+def test_the_manual_cites_every_benchmark():
     """Every cited benchmark exists, so figures can be reproduced, and no benchmark is unused."""
-    cited = re.findall(r"`\.scripts/bench (\w+)", (_ROOT / "docs/performance.md").read_text())
+    pages = "".join((_ROOT / it).read_text() for it in ("docs/performance.md", "CONTRIBUTING.md"))
+    cited = re.findall(r"`\.scripts/bench (\w+)", pages)
     assert set(cited) == _COMMANDS - _STARTED_BY_OTHERS
 
 
