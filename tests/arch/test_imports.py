@@ -1,6 +1,7 @@
 """Imports follow the layers, and the declared dependencies match the imported packages."""
 
 import ast
+import os
 import subprocess
 import sys
 import tomllib
@@ -21,6 +22,7 @@ def test_import_contracts_hold():
     linted = subprocess.run(
         [sys.executable, "-c", program, "--no-cache", "--no-logo"],
         cwd=_ROOT,
+        env={**os.environ, "PYTHONPATH": "clients/python"},
         capture_output=True,
         text=True,
         check=False,

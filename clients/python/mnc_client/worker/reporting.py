@@ -1,62 +1,52 @@
-"""Store a replica's report in its consumers. While all is well, this makes no request."""
+"""Store a replica's report in a consumer. While all is well, this makes no request."""
 
 from __future__ import annotations
 
-import asyncio
 import time
-from contextlib import suppress
-from functools import partial
-from typing import TYPE_CHECKING
 
 from ..session import Session
+from .attempts import Attempts
 from .consumer import ConsumerState
+from .replica import Replica
 from .report import NOTE, View
-
-if TYPE_CHECKING:
-    from .replica import Replica
+from .window import Window
 
 
-async def keep_reporting(replica: Replica) -> None:
-    """Pause after each write, because it goes through the Raft log of a NATS cluster."""
-    report = replica.report
-    while True:
-        await asyncio.sleep(report.interval_s)
-        for number, partition in enumerate(replica.partitions):
-            if report.is_due(_view(replica, number, partition.state), time.monotonic()):
-                with suppress(Exception):  # the note is optional
-                    await replica.group.retry(partial(_write, replica, number))
-                await asyncio.sleep(report.interval_s / 10)
+class Reporter:
+    """Writes the note of one partition."""
 
+    def __init__(self, replica: Replica, number: int, window: Window, attempts: Attempts) -> None:
+        self._report, self._consumer = replica.report, replica.group.consumers[number]
+        self._number, self._window, self._attempts = number, window, attempts
 
-async def leave_report(
-    replica: Replica, number: int, state: ConsumerState, session: Session
-) -> None:
-    """Write a partition's last note, at a shutdown."""
-    replica.report.renew(number)
-    if replica.report.is_due(_view(replica, number, state), time.monotonic()):
-        await _write(replica, number, session)
+    def is_due(self, state: ConsumerState) -> bool:
+        return self._report.is_due(self._view(state), time.monotonic())
 
+    async def write(self, session: Session) -> None:
+        def text(state: ConsumerState) -> str:
+            return self._report.take_note(self._view(state), time.monotonic())
 
-async def _write(replica: Replica, number: int, session: Session) -> None:
-    def text(state: ConsumerState) -> str:
-        return replica.report.take_note(_view(replica, number, state), time.monotonic())
+        await self._consumer.note(session, NOTE, text)
 
-    await replica.group.consumers[number].note(session, NOTE, text)
+    async def write_last(self, state: ConsumerState, session: Session) -> None:
+        """Write at a shutdown, if there is anything to report."""
+        self._report.renew(self._number)
+        if self.is_due(state):
+            await self.write(session)
 
-
-def _view(replica: Replica, number: int, state: ConsumerState) -> View:
-    window, attempts = replica.partitions[number].window, replica.partitions[number].attempts
-    slow = (it.batch for it in attempts.slow_calls(replica.report.slow_s) if not it.is_at_barrier)
-    return View(
-        partition=number,
-        note=state.metadata.get(NOTE, ""),
-        server_time=state.server_time,
-        deliveries=state.consumer_seq,
-        floor_seq=state.acknowledged_seq,
-        unacknowledged=state.unacknowledged,
-        pin=state.pin,
-        own_delivery=window.consumer_seq,
-        own_pin=window.pin,
-        held=window.entries if window.mode == "complete" else None,
-        slow=next(((it[0].delivery.seq, len(it)) for it in slow), None),
-    )
+    def _view(self, state: ConsumerState) -> View:
+        window, calls = self._window, self._attempts.slow_calls(self._report.slow_s)
+        slow = (it.batch for it in calls if not it.is_at_barrier)
+        return View(
+            partition=self._number,
+            note=state.metadata.get(NOTE, ""),
+            server_time=state.server_time,
+            deliveries=state.consumer_seq,
+            floor_seq=state.acknowledged_seq,
+            unacknowledged=state.unacknowledged,
+            pin=state.pin,
+            own_delivery=window.consumer_seq,
+            own_pin=window.pin,
+            held=window.entries if window.mode == "complete" else None,
+            slow=next(((it[0].delivery.seq, len(it)) for it in slow), None),
+        )
