@@ -34,7 +34,7 @@ def reference() -> Iterator[str]:
     yield from ("## Exit codes", "", "| Exit code | Meaning |", "| --- | --- |")
     yield from (f"| {code} | {meaning} |" for code, meaning in EXIT_CODES)
     yield from ("", "If `head` closes the pipe early, a command can exit with 1 silently.")
-    yield from _subcommands(main, click.Context(main, info_name="mnc"))
+    yield from _subcommands(main, click.Context(main, info_name="mnc", **main.context_settings))
 
 
 def _subcommands(group: click.Group, parent: click.Context) -> Iterator[str]:

@@ -4,6 +4,7 @@ import pytest
 from click.testing import CliRunner
 
 from mnc.cli import dead_letters as commands
+from mnc.cli.entry_point import main
 
 
 @pytest.mark.parametrize(
@@ -21,5 +22,5 @@ def test_the_collection_option_works_before_and_after_the_discard_subcommand(
 
     monkeypatch.setattr(commands, "_discard", discard)
     monkeypatch.setattr(commands, "command_settings", lambda load: None)
-    result = CliRunner().invoke(commands.dead_letters, arguments.split())
+    result = CliRunner().invoke(main, ["dead-letters", *arguments.split()])
     assert (result.exit_code, discarded) == (0, ["users"])
