@@ -8,15 +8,14 @@ Java 21 or newer on PATH. Debezium runs with its defaults, and again tuned for l
 throughput.
 
 Each connector gets fresh servers. It first publishes a backlog, and its throughput is divided by
-that of a client that only reads the raw change stream. Then it publishes lone events. Only mnc
-runs beside the consumers of `tests.support.bystanders`, because a worker needs its markers.
+that of a client that only reads the raw change stream. Then it publishes lone events. The
+connectors take turns, and the table shows the medians of the rounds.
 """
 
 from __future__ import annotations
 
 import tempfile
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 from statistics import median
@@ -81,7 +80,7 @@ def main(*, debezium: Path | None, events: int, rounds: int) -> None:
 
 
 def _measure(prepare: _Prepare, events: int) -> Sequence[float]:
-    with fresh_servers() as servers, ExitStack() as cleanup:
+    with fresh_servers() as servers:
         servers.create_stream()
         start, since = prepare(servers), now(servers.database)
         insert(servers.database, [_COLLECTION], events)
@@ -89,8 +88,6 @@ def _measure(prepare: _Prepare, events: int) -> Sequence[float]:
         raw_per_s = median(
             read_raw(servers.database, since, [_COLLECTION], events) for _ in range(_RAW_READS)
         )
-        if prepare is _prepare_mnc:
-            cleanup.enter_context(servers.bystanders(_COLLECTION))
         drained = drain(servers, start, events=events, keeps_running=True)
         lone = Load(per_s=100, seconds=20, warm_up_s=3, first=events)
         latencies_s = measure_connector(servers, _COLLECTION, lone).seconds
