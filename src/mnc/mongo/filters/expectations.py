@@ -34,6 +34,9 @@ _TYPES: Final = {
 }
 """The names that `$type` takes, for the driver's types."""
 
+_OPERATORS: Final = {"eq", "ne", "gt", "gte", "lt", "lte", "in", "nin", "exists", "regex"}
+"""Names that are more likely an operator without its `$` than a field."""
+
 _PLAIN_PATH: Final = re.compile(r"[^\d.$][^.]*(\.[^\d.$][^.]*)*")
 """A path that means the same in an expression as in a query."""
 
@@ -70,6 +73,8 @@ class Expectation:
             # A null or an empty array is a field that has no value yet.
             may_come = self.is_optional or "blank" in found
             return None if may_come else f"the documents lack the field {self.path}"
+        if self.names and self.names[0] in _OPERATORS:
+            return f"it takes {self.names[0]} for a field of {self.path}; write ${self.names[0]}"
         if self.names:
             return (
                 f"it compares {self.path} as a whole, which has other fields; to test one field, "
