@@ -7,7 +7,7 @@ from mnc.errors import NatsRefusedError
 from mnc.nats.connection.stream_api import StreamApi
 from mnc.nats.read.durable_consumers import ListedConsumer
 from mnc.workers.layout import Layout, new_configs
-from mnc.workers.restart import Restart, plan_restart, present_layouts
+from mnc.workers.restart import Restart, plan_restart, present_layouts, read_headers
 
 
 def is_name(entry: str) -> bool:
@@ -33,7 +33,19 @@ async def plan_collections(
     start_seq, last_seq = plan.configs[0]["opt_start_seq"], (await api.leader_info()).state.last_seq
     (config,) = new_configs(consumers[0], layout, start_seq=start_seq, last_seq=last_seq)
     metadata = {**config["metadata"], "mnc.collection": ",".join(new)}
-    return replace(plan, layouts=[layout], configs=[{**config, "metadata": metadata}])
+    plan = replace(plan, layouts=[layout], configs=[{**config, "metadata": metadata}])
+    plan.backlog = plan.repeated = plan.skipped = 0
+    follower = read_headers(api, [own, layout], start_seq)
+    while not follower.is_at_end:
+        for event in await follower.next_batch():
+            receivers = (it for it in consumers if it.receives(event.subject))
+            is_handled = any(event.stream_seq < it.next_seq for it in receivers)
+            if layout.fits(event):
+                plan.backlog += 1
+                plan.repeated += is_handled
+            else:
+                plan.skipped += not is_handled
+    return plan
 
 
 async def _filter_of(api: StreamApi, name: str) -> str:

@@ -210,14 +210,20 @@ def test_a_release_can_add_a_collection_and_be_rolled_back_without_losing_the_ba
     _publish(deployment, connector, range(5))
     misspelt = _run(deployment, "set-collections", "mailer", "users,refnds", "-y", exit_code=1)
     assert "no position marker for refnds" in misspelt
-    assert "5 changes" in _run(deployment, "set-collections", "mailer", "users, refunds", "-y")
     deployment.db.refunds.insert_one({"_id": "refund"})
+    wait_until(lambda: connector.counted("events_published") == 7, what="the second refund")
+    added = _run(deployment, "set-collections", "mailer", "users, refunds", "-y")
+    assert "refunds will apply to the changes since 20" in added
+    assert "start with 6 changes, of which it repeats 0, and skip 0" in added
     with RunningWorker(deployment, collection=["users", "refunds"], from_now=True) as worker:
         worker.wait_for(["refund"])
     assert worker.handled == [*range(5), "refund"]
 
     _publish(deployment, connector, ["during the rollback"])
-    assert "only refunds selects" in _run(deployment, "set-collections", "mailer", "users", "-y")
+    deployment.db.refunds.insert_one({"_id": "late refund"})
+    wait_until(lambda: connector.counted("events_published") == 9, what="the third refund")
+    removed = _run(deployment, "set-collections", "mailer", "users", "-y")
+    assert "start with 1 change, of which it repeats 0, and skip 1" in removed
     with RunningWorker(deployment, from_now=True) as worker:
         worker.wait_for(["during the rollback"])
     assert worker.handled == ["during the rollback"]
