@@ -33,7 +33,7 @@ def test_a_service_mails_once_retries_what_failed_and_is_backfilled(tmp_path, mo
     install()
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("PATH", str(Path(sys.executable).parent), prepend=os.pathsep)
-    (config := tmp_path / "mnc.toml").write_text(_code("toml"))
+    (config := tmp_path / "mnc.toml").write_text(_code("toml") + "mongo_query = '{\"gone\": null}'")
     ports = {it: str(free_port()) for it in ("27018", "4223", "3001")}
     service = ModuleType("service")
     exec(re.sub("|".join(ports), lambda it: ports[it[0]], _code("python")), vars(service))  # noqa: S102
@@ -68,6 +68,8 @@ async def _play(service, shop, nats_url, run):
         await start(service.run_tracker)
         assert (await asyncio.to_thread(run, *_code("sh").split()[1:])).returncode == 0
         await _until(lambda: service.statuses == {"ann": "paid", "bob": "paid"}, "the backfill")
+        for gone in (True, None):
+            shop.orders.update_one({"_id": "ann"}, {"$set": {"gone": gone}})
         shop.orders.insert_one({"email": "last", "status": "paid"})
         await _until(lambda: "last" in sent.values(), "the last mail")
         stop.set()
