@@ -120,6 +120,8 @@ def up(
         collections=() if is_default else collections,
         defaults=defaults,
     )
+    if names := ", ".join(chosen.ignored):
+        print_line(f"mnc: up ignores {names}; mnc serve uses all settings", err=True)
     settings = chosen.load()
     samples = [
         it for it in SAMPLES if demo and settings.selections.wants(settings.namespace_of(it))
@@ -129,8 +131,6 @@ def up(
             f"--demo writes to the collections {' and '.join(SAMPLES)}, but neither is watched: "
             "--collections needs one of them"
         )
-    if names := ", ".join(chosen.ignored):
-        print_line(f"mnc: up ignores {names}; mnc serve uses all settings", err=True)
     # SIGTERM acts like Ctrl-C, so that a server that is just starting is stopped, too.
     signal.signal(signal.SIGTERM, lambda *_: signal.raise_signal(signal.SIGINT))
     with open_data_folder(data_dir, reset=reset) as folder, ExitStack() as resources:
