@@ -5,6 +5,7 @@ from tests.support.jetstream import ask_jetstream, count_events, last_of_subject
 from tests.support.live_consumer import LiveConsumer
 from tests.support.nats_cluster import NODES, NatsCluster
 from tests.support.servers import reload
+from tests.support.soak import variants
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.short_timers("retries")
@@ -87,8 +88,14 @@ def test_a_crash_of_a_full_nats_server_causes_no_loss_or_duplicates(deploy, star
     assert consumer.bytes > _LIMIT_BYTES
 
 
-@pytest.mark.parametrize("replicas", [1, 3])
-@pytest.mark.parametrize("kind", ["stream", "account", "server"])
+@pytest.mark.parametrize(
+    ("kind", "replicas"),
+    [
+        ("stream", 3),
+        ("server", 1),
+        *variants(("stream", 1), ("server", 3), ("account", 1), ("account", 3)),
+    ],
+)
 def test_a_leader_crash_in_a_full_nats_cluster_causes_no_loss_or_duplicates(
     deploy, start_own_nats, kind, replicas
 ):

@@ -17,7 +17,7 @@ from tests.injection.cluster_faults import (
 )
 from tests.support.cluster import SIZE, Cluster
 from tests.support.jetstream import ask_jetstream, read_messages
-from tests.support.soak import SOAK
+from tests.support.soak import SOAK, variants
 from tests.support.writer import Writer
 
 READY_S = 60
@@ -84,7 +84,8 @@ def test_a_rolling_restart_that_adds_a_collection_captures_its_first_writes(depl
 
 
 @pytest.mark.parametrize(
-    ("before", "after"), [("orders,crm.leads", "shop.orders,leads"), ("*s,crm.*s", "shop.*s,*s")]
+    ("before", "after"),
+    [("orders,crm.leads", "shop.orders,leads"), *variants(("*s,crm.*s", "shop.*s,*s"))],
 )
 def test_a_rolling_change_of_the_default_database_causes_no_loss_or_duplicates(
     deploy, start_own_mongod, tmp_path, before, after

@@ -9,6 +9,7 @@ import pytest
 from tests.support.cluster import SIZE, Cluster
 from tests.support.jetstream import ask_jetstream, count_events, read_messages
 from tests.support.released import (
+    EACH_RELEASE,
     LAST_RELEASE,
     RELEASES,
     VERSION_0_1,
@@ -55,9 +56,6 @@ mongo_snapshot = "initial"
     ("commit", "seed", "rounds"),
     [
         (LAST_RELEASE, 1, 1),
-        (VERSION_0_1, 10, 1),
-        (WITHOUT_SUPERSEDED_MARKERS, 8, 1),
-        (WITHOUT_EXTENSIONS, 6, 1),
         (_OLDEST_ROLLING, 3, 1),
         pytest.param(LAST_RELEASE, 2, 10, marks=SOAK),
         pytest.param(VERSION_0_1, 11, 10, marks=SOAK),
@@ -164,7 +162,7 @@ def _changed(deployment, collection, operation):
     ]
 
 
-@pytest.mark.parametrize("commit", RELEASES)
+@pytest.mark.parametrize("commit", EACH_RELEASE)
 def test_a_running_snapshot_and_a_pause_survive_an_upgrade_and_a_rollback(deploy, tmp_path, commit):
     """The snapshot keeps its filter and progress across versions, and no KV bucket is rebuilt."""
     deployment = deploy(
@@ -213,7 +211,7 @@ def test_a_running_snapshot_and_a_pause_survive_an_upgrade_and_a_rollback(deploy
 
 
 @pytest.mark.parametrize("seed", [0, *(pytest.param(it, marks=SOAK) for it in range(1, 10))])
-@pytest.mark.parametrize("commit", RELEASES)
+@pytest.mark.parametrize("commit", EACH_RELEASE)
 def test_verify_passes_for_several_streams_after_an_upgrade_and_a_rollback(
     deploy, start_own_nats, tmp_path, seed, commit
 ):

@@ -8,6 +8,7 @@ from functools import cache
 from pathlib import Path
 
 from tests.support.missing import require_program, skip_or_fail
+from tests.support.soak import variants
 
 LAST_RELEASE = "1610cbd5"
 """The commit that runs beside this one, and to which users can roll back."""
@@ -24,6 +25,9 @@ WITHOUT_EXTENSIONS = "5fb6efc2"
 
 RELEASES = (LAST_RELEASE, VERSION_0_1, WITHOUT_SUPERSEDED_MARKERS, WITHOUT_EXTENSIONS)
 """The releases to and from which tests pass unfinished work, newest first."""
+
+EACH_RELEASE = (RELEASES[0], *variants(*RELEASES[1:-1]), RELEASES[-1])
+"""As parameters. CI tests the newest and the oldest."""
 
 
 def released_version(commit):

@@ -15,6 +15,12 @@ SOAK = (pytest.mark.soak, pytest.mark.timeout(3600))
 """Restricts a parameter set to `.scripts/soak`, and gives it an hour."""
 
 
+def variants(*values):
+    """Return parameters for the soak alone, because CI tests their rule with other values."""
+    mark = pytest.mark.soak(is_variant=True)
+    return [pytest.param(*it if isinstance(it, tuple) else [it], marks=mark) for it in values]
+
+
 def seeds(count, *, soak):
     """Return seeds for a parameter: the first `count`, and up to `soak` for `.scripts/soak`."""
     more = range(count, soak) if "MNC_SOAK" in os.environ else ()  # collecting them takes seconds
@@ -50,7 +56,8 @@ def wants_bystanders(item):
 
     The drill, in its own folder, doesn't: it expects exactly the problems that it has caused.
     """
-    return item.path.parent == _FAULTS and item.get_closest_marker("soak") is not None
+    is_repeated = any("is_variant" not in it.kwargs for it in item.iter_markers("soak"))
+    return item.path.parent == _FAULTS and is_repeated
 
 
 @contextmanager

@@ -7,7 +7,7 @@ import pytest
 from tests.support.credentials import Authority, Operator
 from tests.support.jetstream import ask_jetstream
 from tests.support.postgres import TENANT
-from tests.support.released import RELEASES, released_version
+from tests.support.released import EACH_RELEASE, released_version
 from tests.support.sinks import CLIENT_PATH, SINK, TIMEOUT_S
 from tests.support.waiting import wait_until
 
@@ -89,7 +89,7 @@ def test_an_idle_table_is_refilled_after_a_truncate_and_fails_over_from_a_frozen
     first.wait_for(_WAITING)
 
 
-@pytest.mark.parametrize("commit", RELEASES)
+@pytest.mark.parametrize("commit", EACH_RELEASE)
 def test_an_older_sink_release_and_the_current_version_can_take_over_each_others_table(
     make_world, commit
 ):
@@ -118,7 +118,7 @@ def test_an_older_sink_release_and_the_current_version_can_take_over_each_others
     assert world.query("""select count(*) from "Team B's 100%".users""") == [(4,)]
 
 
-@pytest.mark.parametrize("commit", RELEASES)
+@pytest.mark.parametrize("commit", EACH_RELEASE)
 def test_an_older_sink_release_and_the_current_version_finish_each_others_snapshots(
     make_world, commit
 ):

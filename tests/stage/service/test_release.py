@@ -918,7 +918,7 @@ async def _play(seed):
     assert servers.checkpoints == {"tenant_named"}
 
 
-@pytest.mark.parametrize("seed", seeds(6, soak=500))
+@pytest.mark.parametrize("seed", seeds(3, soak=500))
 def test_random_drops_renames_and_failovers_publish_every_change_exactly_once(seed):
     """Collections are written, dropped and renamed at random, while instances freeze and wake up.
 
