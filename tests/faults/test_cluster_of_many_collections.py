@@ -7,7 +7,7 @@ from uuid import uuid4
 
 import pytest
 from tests.support.cluster import SIZE, Cluster
-from tests.support.released import RELEASES, released_version
+from tests.support.released import EACH_RELEASE, released_version
 from tests.support.soak import SOAK, note_measurement
 from tests.support.waiting import wait_until
 
@@ -130,7 +130,7 @@ def test_a_cluster_with_many_collections_survives_failovers_and_a_wiped_disk(  #
 
 
 @pytest.mark.parametrize("newcomer_is_older", [True, False])
-@pytest.mark.parametrize("commit", RELEASES)
+@pytest.mark.parametrize("commit", EACH_RELEASE)
 def test_raft_snapshots_are_compatible_between_mnc_versions(
     deploy, tmp_path, commit, newcomer_is_older
 ):
