@@ -6,6 +6,8 @@ rewind then gives it a new position, a new message id and the header `Mnc-Rewind
 
 from collections.abc import Sequence
 
+from msgspec import structs
+
 from mnc.encode.headers import decode_headers, encode_headers
 from mnc.encode.message_id import rewound_message_id
 from mnc.encode.progress_header import (
@@ -37,7 +39,8 @@ def rewound(events: Sequence[EncodedEvent], rewind: Rewind) -> list[EncodedEvent
             continue
         token = ResumeToken(tokens[count - first])
         messages.append(
-            event.replace(
+            structs.replace(  # a fifth of the time of `event.replace`
+                event,
                 token=token,
                 message_id=rewound_message_id(event.message_id, token),
                 headers=f"{event.headers}{before}{count}{between}{event.token.data}{after}",
