@@ -63,7 +63,7 @@ def _state(deployment):
     return answer["state"]
 
 
-@pytest.mark.parametrize("kind", ["stream", "account", "server"])
+@pytest.mark.parametrize("kind", ["account", *variants("stream", "server")])
 def test_a_crash_of_a_full_nats_server_causes_no_loss_or_duplicates(deploy, start_own_nats, kind):
     """The server is killed as soon as the stream, account or server storage limit is reached.
 

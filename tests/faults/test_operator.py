@@ -18,7 +18,7 @@ from tests.stage.operator.steps import WATCHED, generate, generate_disasters, ge
 from tests.support.deployment import TOKENS
 from tests.support.nats_reader import request
 from tests.support.released import released_version
-from tests.support.soak import SOAK
+from tests.support.soak import SOAK, variants
 
 from mnc.encode.subject import SubjectTemplate
 
@@ -151,7 +151,7 @@ class _Operator:
         return done.returncode
 
 
-@pytest.mark.parametrize("make", [generate, generate_disasters, generate_neighbours])
+@pytest.mark.parametrize("make", [generate, *variants(generate_disasters, generate_neighbours)])
 @pytest.mark.parametrize("seed", _SEEDS)
 def test_streams_and_kv_buckets_match_mongodb_after_random_operator_actions(
     deploy, tmp_path, start_own_mongod, start_own_nats, *, seed, make

@@ -24,7 +24,7 @@ from tests.support.deployment import TOKENS, Deployment
 from tests.support.mongo_cluster import NODES, MongoCluster, mongo_cluster
 from tests.support.servers import failing
 from tests.support.snapshots import assert_end_state
-from tests.support.soak import SOAK
+from tests.support.soak import SOAK, variants
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.own_topology
@@ -375,7 +375,7 @@ def test_mnc_waits_if_the_only_member_that_matches_its_read_preference_lags(clus
 
 @pytest.mark.parametrize(
     ("images", "is_synced_before"),
-    [("required", False), ("whenAvailable", False), ("whenAvailable", True)],
+    [("required", False), ("whenAvailable", True), *variants(("whenAvailable", False))],
 )
 def test_pre_images_that_a_resynced_primary_lacks_are_read_from_other_members(
     cluster, deploy, images, is_synced_before

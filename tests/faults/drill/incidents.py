@@ -168,7 +168,7 @@ def hot_collection_on_a_slow_link(scene):
     link.inject(Heal())
 
 
-@incident("stream_lost", "mnc snapshot", is_in_ci=True)
+@incident("stream_lost", "mnc snapshot")
 def stream_deleted_while_nothing_is_written(scene):
     scene.deploy().start()
     scene.ask_stream("STREAM.DELETE")
@@ -208,7 +208,7 @@ def dead_letter(scene):
     scene.ask_stream("STREAM.PURGE", {"filter": f"{scene.deployment.stream}_deadletter.*"})
 
 
-@incident("consumer_lost_events", "invoicing", is_in_ci=True)
+@incident("consumer_lost_events", "invoicing")
 def consumer_loses_events_to_retention(scene):
     scene.deploy(NATS_STREAM_MAX_AGE="6s").start()
     scene.add_consumer("invoicing", f"{scene.deployment.stream}.users.>")
@@ -541,7 +541,7 @@ def oplog_lost(scene):
     scene.restart()
 
 
-@incident("changes_skipped", "mnc dismiss", is_in_ci=True)
+@incident("changes_skipped", "mnc dismiss")
 def gap_skipped_before_a_restart(scene):
     _outlast_the_oplog(scene, MONGO_ON_HISTORY_LOST="now")
     scene.instance.wait_ready()
@@ -558,7 +558,7 @@ def lost_position_forgotten(scene):
     scene.run("snapshot", "users", "--wait")
 
 
-@incident("oplog_overrun", "oplog", check_fails=True, is_in_ci=True)
+@incident("oplog_overrun", "oplog", check_fails=True)
 def forgotten_pause(scene):
     scene.deploy_with_least_privilege().start()
     scene.run("pause", "users")
@@ -628,7 +628,7 @@ def instances_with_different_settings(scene):
     scene.cluster.start(2)
 
 
-@incident("filter_ineffective", "!fs.chunks", is_in_ci=True)
+@incident("filter_ineffective", "!fs.chunks")
 def exclusion_in_the_wrong_database(scene):
     path = scene.folder / "mnc.toml"
     path.write_text('mongo_watch_collections = "*,!fs.chunks"')

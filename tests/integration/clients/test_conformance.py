@@ -43,6 +43,7 @@ from tests.support.jetstream import (
 from tests.support.nats_cluster import NatsCluster
 from tests.support.nats_reader import request
 from tests.support.servers import OLD_SERVERS
+from tests.support.soak import variants
 from tests.support.waiting import wait_until
 
 from mnc.encode.document_id import encode_document_id
@@ -738,7 +739,9 @@ def test_the_expiry_of_unread_events_is_reported_as_lost_changes(stream, consume
     _expect_loss(stream, consume, expire)
 
 
-@pytest.mark.parametrize("limit", [{"max_msgs": 4}, {"max_bytes": 600}], ids=["count", "size"])
+@pytest.mark.parametrize(
+    "limit", [{"max_msgs": 4}, *variants({"max_bytes": 600})], ids=["count", "size"]
+)
 def test_unread_messages_evicted_by_a_stream_limit_are_reported_as_lost(limit, unlinked, consume):
     """The client libraries detect the loss because the stream now starts after their offset.
 
@@ -782,7 +785,9 @@ def test_a_running_consumer_fails_when_the_subject_layout_changes(linked, consum
     consumers.expect_error("changes_lost", naming="NATS_SUBJECT has changed")
 
 
-@pytest.mark.parametrize("purge", [{"keep": 2}, {"filter": "cs.users.>"}], ids=["all", "subject"])
+@pytest.mark.parametrize(
+    "purge", [{"filter": "cs.users.>"}, *variants({"keep": 2})], ids=["subject", "all"]
+)
 def test_a_purge_of_unread_messages_is_an_error(purge, stream, consume):
     """The client must detect even a purge by subject, which leaves `first_seq` unchanged."""
     _expect_loss(stream, consume, lambda: stream.ask("STREAM.PURGE.cs", purge))

@@ -19,6 +19,7 @@ from tests.support.consumers import copy_clients, require_current_node, run_tool
 from tests.support.jetstream import ask_jetstream, publish_message
 from tests.support.programs import install_meilisearch
 from tests.support.servers import login
+from tests.support.soak import variants
 from tests.support.waiting import wait_until
 
 from mnc.embedded.servers import ServerProcess, free_port
@@ -106,7 +107,7 @@ def _running(example, *urls, log):
         process.wait()
 
 
-@pytest.mark.parametrize("settings", [_SETTINGS, _PLAIN], ids=["default", "plain"])
+@pytest.mark.parametrize("settings", [_SETTINGS, *variants(_PLAIN)], ids=["default", "plain"])
 def test_the_example_compiles_with_generated_types(settings, example, monkeypatch):
     """The TypeScript example that fills a search index passes type checking.
 
@@ -124,7 +125,7 @@ def test_the_example_compiles_with_generated_types(settings, example, monkeypatc
 
 @pytest.mark.parametrize(
     ("settings", "to_json"),
-    [(_SETTINGS, json_util.dumps), (_PLAIN, to_plain_json)],
+    [(_SETTINGS, json_util.dumps), *variants((_PLAIN, to_plain_json))],
     ids=["default", "plain"],
 )
 def test_the_example_keeps_the_search_index_equal_to_the_collection(

@@ -15,6 +15,7 @@ from tests.support.jetstream import ask_jetstream, request
 from tests.support.nats_cluster import NatsCluster
 from tests.support.released import released_checkout
 from tests.support.servers import OLD_SERVERS
+from tests.support.soak import variants
 from tests.support.waiting import wait_until
 
 __all__ = [
@@ -132,7 +133,9 @@ def test_changes_stay_in_order_when_a_worker_replica_is_stopped_killed_or_frozen
         assert not each.steps(key="SIGSTOP", operation="replace", pid=holder.pid), each.name
 
 
-@pytest.mark.parametrize("options", _WINDOWS)
+@pytest.mark.parametrize(
+    "options", [_BATCHES, *variants(_PARALLEL)], ids=["batches", "concurrency"]
+)
 def test_changes_stay_in_order_when_the_jetstream_consumer_changes_its_leader(
     options, start_own_nats, deploy, serve, tmp_path
 ):
@@ -255,8 +258,8 @@ def test_a_hanging_handler_is_reported_and_times_out(unlinked, serve, tmp_path):
 
 @pytest.mark.parametrize(
     ("options", "version"),
-    [(_BATCHES, None), (_PARALLEL, OLD_SERVERS[1])],
-    ids=["batches", "concurrency on the oldest server"],
+    [(_PARALLEL, OLD_SERVERS[1]), *variants((_BATCHES, None))],
+    ids=["concurrency on the oldest server", "batches"],
 )
 def test_a_rolling_deploy_can_turn_concurrency_on_and_off_and_keep_changes_in_order(
     options, version, start_stream, serve, tmp_path

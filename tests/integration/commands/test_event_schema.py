@@ -5,6 +5,7 @@ import json
 import pytest
 from jsonschema import Draft202012Validator
 from tests.support.jetstream import read_messages
+from tests.support.soak import variants
 from tests.support.waiting import wait_until
 
 _OPERATIONS = "insert,update,replace,delete,drop,snapshotBegin,snapshotEnd"
@@ -14,10 +15,15 @@ _OPERATIONS = "insert,update,replace,delete,drop,snapshotBegin,snapshotEnd"
     ("settings", "example"),
     [
         ({}, {"operationType": "insert"}),
-        ({"NATS_PAYLOAD": "canonical", "MONGO_FULL_DOCUMENT": "off"}, {"operationType": "insert"}),
-        ({"MONGO_PIPELINE": '[{"$unset": "fullDocument"}]'}, {"operationType": "delete"}),
         ({"NATS_PAYLOAD": "document"}, {"name": "Ann"}),
         ({"NATS_PAYLOAD": "debezium"}, {"op": "u"}),
+        *variants(
+            (
+                {"NATS_PAYLOAD": "canonical", "MONGO_FULL_DOCUMENT": "off"},
+                {"operationType": "insert"},
+            ),
+            ({"MONGO_PIPELINE": '[{"$unset": "fullDocument"}]'}, {"operationType": "delete"}),
+        ),
     ],
     ids=str,
 )

@@ -2,6 +2,7 @@
 
 import pytest
 from tests.integration.checking import run_check
+from tests.support.soak import variants
 
 
 @pytest.fixture
@@ -61,7 +62,10 @@ def test_a_database_name_in_the_wrong_letter_case_is_reported(deployment):
 
 @pytest.mark.parametrize(
     ("options", "kind"),
-    [({"viewOn": "others"}, "a view"), ({"timeseries": {"timeField": "at"}}, "a time series")],
+    [
+        ({"viewOn": "others"}, "a view"),
+        *variants(({"timeseries": {"timeField": "at"}}, "a time series")),
+    ],
 )
 def test_a_collection_replaced_by_a_view_or_time_series_is_reported(
     deployment, tmp_path, options, kind

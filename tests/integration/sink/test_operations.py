@@ -9,6 +9,7 @@ from tests.support.jetstream import ask_jetstream
 from tests.support.postgres import TENANT
 from tests.support.released import EACH_RELEASE, released_version
 from tests.support.sinks import CLIENT_PATH, SINK, TIMEOUT_S
+from tests.support.soak import variants
 from tests.support.waiting import wait_until
 
 from mnc.embedded.servers import free_port
@@ -291,7 +292,8 @@ def test_a_table_name_conflict_affects_only_that_collection_and_ends_when_it_is_
 
 
 @pytest.mark.parametrize(
-    ("encoding", "newline"), [("utf-8-sig", "\r\n"), ("utf-16", "\r\n"), ("utf-8", " \n")]
+    ("encoding", "newline"),
+    [("utf-16", "\r\n"), *variants(("utf-8-sig", "\r\n"), ("utf-8", " \n"))],
 )
 def test_a_nats_creds_file_may_have_a_bom_utf_16_crlf_or_trailing_spaces(
     start_own_nats, start_process, tmp_path, encoding, newline

@@ -12,6 +12,7 @@ import pytest
 from bson import Binary, Decimal128, Int64, ObjectId, json_util
 from tests.support.released import released_version
 from tests.support.sinks import CLIENT_PATH, SINK
+from tests.support.soak import variants
 
 from mnc.encode.bson_json import to_plain_json
 
@@ -259,7 +260,7 @@ def _converts(connection, columns="*"):
     return "document ->" in str(plan)
 
 
-@pytest.mark.parametrize("dialect", _DIALECTS)
+@pytest.mark.parametrize("dialect", ["relaxed", *variants("plain", "canonical", "strict")])
 def test_generated_columns_for_dates_and_decimals_are_added_only_on_request(view_of, dialect):
     """`mnc-postgres --view` adds generated columns, which speed up queries, only if told to.
 
@@ -310,7 +311,7 @@ def test_a_view_converts_a_field_at_query_time_if_its_generated_column_cannot_be
     assert "in each report" in warnings[0]
 
 
-@pytest.mark.parametrize("value", [1, [1], _DAY])
+@pytest.mark.parametrize("value", [[1], *variants(1, _DAY)])
 @pytest.mark.parametrize("names", [("", "(empty)"), ("(empty)", "")])
 def test_a_view_column_keeps_its_field_when_a_new_field_maps_to_the_same_column_name(
     view_of, names, value

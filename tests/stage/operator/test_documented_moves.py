@@ -139,7 +139,7 @@ def test_a_collection_stays_paused_if_the_cluster_is_renamed_and_its_stream_then
     scenario.assert_nothing_is_lost()
 
 
-@pytest.mark.parametrize("seed", seeds(10, soak=300))
+@pytest.mark.parametrize("seed", seeds(4, soak=300))
 def test_changing_one_setting_per_restart_loses_nothing_amid_random_pauses_and_drops(seed):
     rng = random.Random(seed)
     scenario = _Scenario(replace(_GLOBS, selection=rng.choice([*SELECTIONS])))

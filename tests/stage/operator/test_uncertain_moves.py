@@ -30,6 +30,7 @@ from tests.stage.operator.steps import (
     Write,
 )
 from tests.stage.process import OWN_STREAM
+from tests.support.soak import variants
 
 _NAMES = Start(snapshots=False)
 _GLOBS = replace(_NAMES, selection="globs")
@@ -95,7 +96,7 @@ def test_the_rewind_suggested_by_a_warning_recovers_skipped_changes(before, afte
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("selection", ["names", "globs", "all databases"])
+@pytest.mark.parametrize("selection", ["globs", *variants("names", "all databases")])
 def test_a_move_that_is_interrupted_reverted_and_repeated_skips_nothing_silently(selection):
     """An interrupted change of stream and checkpoint database skips no insert without a warning.
 
@@ -155,7 +156,7 @@ def test_a_change_of_the_stream_after_an_interrupted_move_skips_nothing():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("selection", ["names", "globs", "all databases"])
+@pytest.mark.parametrize("selection", ["globs", *variants("names", "all databases")])
 @pytest.mark.parametrize("stream", ["cs", "reports"], ids=["same stream", "third stream"])
 def test_a_paused_collection_loses_nothing_if_its_stream_changes_after_an_interrupted_move(
     stream, selection

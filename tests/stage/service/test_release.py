@@ -27,7 +27,7 @@ from tests.fakes.values import DATABASE, idle, ns, token
 from tests.fakes.virtual_time import run_in_virtual_time, virtual_time
 from tests.stage.process import Process
 from tests.stage.single_instance import SingleInstance, watching
-from tests.support.soak import SOAK, seeds
+from tests.support.soak import SOAK, seeds, variants
 from trio_util import AsyncBool, run_and_cancelling
 
 from mnc.lane.settings import LaneSettings
@@ -842,7 +842,7 @@ _PARTS = 3
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("part", range(_PARTS))
+@pytest.mark.parametrize("part", [0, *variants(*range(1, _PARTS))])
 @pytest.mark.parametrize("stride", [3, pytest.param(1, marks=SOAK)])
 @pytest.mark.parametrize(
     ("is_killed", "recreates", "first"), [(True, False, 1), (False, False, 2), (False, True, 3)]
