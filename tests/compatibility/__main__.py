@@ -52,6 +52,15 @@ _ADAPTATIONS = (
     ),
     # This test runs a copy of the package, which must be the current one.
     ("tests/integration/commands/test_missing_encoder.py", r"\*mnc\.__path__", '"src/mnc"'),
+    # This test accepted a reading of the usage from between the last payload and its event.
+    (
+        "tests/integration/nats/test_retention.py",
+        r'usage\(\)\["payload_bytes"\] > 5 \* _MIB',
+        (
+            r'\g<0> and usage()["bytes"] >= sum(_info(deployment, it)["state"]["bytes"]'
+            " for it in (None, _payloads(deployment)))"
+        ),
+    ),
 )
 """Substitutions in a release's files, where an expected failure would hide other breaks."""
 

@@ -260,9 +260,11 @@ def test_operators_are_warned_before_the_stream_is_full(deploy, start_own_nats):
 
     assert wait_until(usage, what="the first reading")["oldest_event_age_s"] is None
     _publish(deployment, connector, [{"text": _LARGE} for _ in range(5)])
-    wait_until(lambda: usage()["payload_bytes"] > 5 * _MIB, timeout_s=40, what="the payloads")
-    found = usage()
     sizes = [_info(deployment, it)["state"]["bytes"] for it in (None, _payloads(deployment))]
+    assert sizes[1] > 5 * _MIB
+    # An earlier reading may have been taken between the last payload and its event.
+    wait_until(lambda: usage()["bytes"] >= sum(sizes), timeout_s=40, what="the next reading")
+    found = usage()
     assert (found["bytes"], found["payload_bytes"]) == (sum(sizes), sizes[1])
     assert found["oldest_event_age_s"] is not None
     assert 0 < found["full_in_s"] < 3600
