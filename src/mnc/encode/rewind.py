@@ -6,8 +6,6 @@ rewind then gives it a new position, a new message id and the header `Mnc-Rewind
 
 from collections.abc import Sequence
 
-from msgspec import structs
-
 from mnc.encode.headers import decode_headers, encode_headers
 from mnc.encode.message_id import rewound_message_id
 from mnc.encode.progress_header import (
@@ -17,7 +15,7 @@ from mnc.encode.progress_header import (
     progress_template,
 )
 from mnc.encode.raw_events import backfill_tokens
-from mnc.model import EncodedEvent, ResumeToken, Rewind, Snapshot
+from mnc.model import EncodedEvent, ResumeToken, Rewind, Snapshot, replace_fields
 
 
 def rewound(events: Sequence[EncodedEvent], rewind: Rewind) -> list[EncodedEvent]:
@@ -39,7 +37,7 @@ def rewound(events: Sequence[EncodedEvent], rewind: Rewind) -> list[EncodedEvent
             continue
         token = ResumeToken(tokens[count - first])
         messages.append(
-            structs.replace(  # a fifth of the time of `event.replace`
+            replace_fields(
                 event,
                 token=token,
                 message_id=rewound_message_id(event.message_id, token),
