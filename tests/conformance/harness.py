@@ -17,7 +17,6 @@ import os
 import re
 import shutil
 import signal
-import subprocess
 import sys
 from base64 import urlsafe_b64encode
 from contextlib import ExitStack
@@ -27,6 +26,7 @@ from pathlib import Path
 
 import pytest
 from tests.support.consumers import CLIENT_PACKAGES, CLIENT_VERSION, require_current_node, run_tool
+from tests.support.forked import start_program
 from tests.support.jetstream import publish_message
 from tests.support.waiting import wait_until
 
@@ -137,10 +137,13 @@ class Consumer:
     def __init__(self, language, command, output):
         self.language = language
         self._output, self._errors = output, output.with_suffix(".errors")
+        source, requests = os.pipe()
+        self._requests = os.fdopen(requests, "wb", buffering=0)
         with self._output.open("wb") as stdout, self._errors.open("wb") as stderr:
-            self._process = subprocess.Popen(
-                command, stdin=subprocess.PIPE, stdout=stdout, stderr=stderr, bufsize=0
+            self._process = start_program(
+                command, source=source, output=stdout.fileno(), errors=stderr.fileno()
             )
+        os.close(source)
 
     @property
     def reports(self):
@@ -170,10 +173,10 @@ class Consumer:
         self._process.send_signal(signal.SIGCONT)
 
     def request_batch(self):
-        self._process.stdin.write(b"\n")
+        self._requests.write(b"\n")
 
     def run(self):
-        self._process.stdin.close()
+        self._requests.close()
 
     def wait(self, condition, what):
         """Wait for `condition(self)`, and fail at once if the driver exits before it holds."""
@@ -190,7 +193,7 @@ class Consumer:
     def kill(self):
         self._process.kill()
         self._process.wait()
-        self._process.stdin.close()
+        self._requests.close()
 
 
 class Consumers(list):

@@ -20,7 +20,6 @@ Each language has a worker program with this protocol:
 
 import json
 import re
-import subprocess
 from collections import Counter
 from contextlib import ExitStack
 from functools import partial
@@ -31,6 +30,7 @@ import pytest
 from tests.conformance.harness import manual_permissions
 from tests.conformance.streams import LinkedStream, UnlinkedStream
 from tests.support.consumers import CLIENT_VERSION, run_tool
+from tests.support.forked import start_program
 from tests.support.jetstream import ask_jetstream
 from tests.support.waiting import wait_until
 
@@ -109,7 +109,7 @@ class Service:
     def add_replica(self, command=None, **options):
         arguments = [*(command or self._command), json.dumps(self._options | options)]
         with self._journal.open("ab") as stdout, self._errors.open("ab") as stderr:
-            process = subprocess.Popen(arguments, stdout=stdout, stderr=stderr)
+            process = start_program(arguments, output=stdout.fileno(), errors=stderr.fileno())
         self.replicas[process.pid] = process
         return process
 

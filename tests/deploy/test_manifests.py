@@ -26,7 +26,7 @@ _CLOSING_S = 5
 """The shutdown time on top of draining: closing the clients and finishing HTTP responses."""
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")  # an idle one would use CPU during all later tests
 def _kubernetes(tmp_path_factory):
     with serve_kubernetes(tmp_path_factory.mktemp("kubernetes")):
         yield

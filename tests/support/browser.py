@@ -148,7 +148,7 @@ class Tab:
         await self._chromium.close_page(self._page, keep=self._is_plain)
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")  # an idle one would use CPU during all later tests
 def browser():
     program = require_program("chromium")
     with Chromium(program).running() as chromium:

@@ -5,9 +5,9 @@ import os
 import subprocess
 from pathlib import Path
 
-import httpx
 from tests.injection.processes import freeze, thaw
 from tests.support.forked import ForkedProcess
+from tests.support.http_client import HTTP
 from tests.support.leaks import leaks_in
 from tests.support.waiting import wait_until
 
@@ -18,12 +18,6 @@ _INHERITED = ("PATH", "PYTHONPATH", "LOG_LEVEL")
 
 _START_TIMEOUT_S = 30.0
 _NOTICE_TIMEOUT_S = 60.0
-_HTTP_TIMEOUT_S = 5.0
-_HTTP = httpx.Client(timeout=_HTTP_TIMEOUT_S, limits=httpx.Limits(max_keepalive_connections=0))
-"""Shared by all requests, because a new client needs 40 ms to read the system's certificates.
-
-It keeps no connections alive, because they may be closed by the time they are reused.
-"""
 
 _SETTINGS = {"RAFT_CLUSTER_SIZE": "1", "HTTP_HOST": "127.0.0.1", "HTTP_PORT": "0"}
 
@@ -96,7 +90,7 @@ class ConnectorProcess:
         return wait_until(logged, timeout_s=timeout_s, what=f"the log line {event}")
 
     def get(self, path):
-        answer = _HTTP.get(f"http://127.0.0.1:{self._wait_started()}{path}")
+        answer = HTTP.get(f"http://127.0.0.1:{self._wait_started()}{path}")
         may_show = path.startswith("/page.json") and "HTTP_SHOW_DOCUMENTS" in self._settings
         # Browsers and Prometheus read these answers; `mnc status` escapes what it prints of them.
         self._check_leaks(printable_json(answer.text), may_show_documents=may_show)

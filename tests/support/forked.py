@@ -1,10 +1,11 @@
-"""Start `mnc` without importing it each time, which takes most of the CPU of a short run.
+"""Start Python programs without their imports, which take most of the CPU of a short run.
 
 A fork server imports everything once, and forks for each start. The new process behaves like any
-other: it can be killed and frozen, has its own environment, and exits as `mnc` does. The test's
+other: it can be killed and frozen, has its own environment, and exits as usual. The test's
 process adopts it as a subreaper, so that it can wait for its exit. That only works on Linux.
 
-Run as a program, this file is the fork server.
+Run as a program, this file is a fork server: for `mnc`, or for `python` with a module or a script,
+such as the Postgres sink or a worker.
 """
 
 import atexit
@@ -14,6 +15,7 @@ import importlib
 import json
 import os
 import random
+import runpy
 import select
 import signal
 import socket
@@ -21,6 +23,7 @@ import subprocess
 import sys
 from contextlib import suppress
 from functools import cache
+from pathlib import Path
 from pkgutil import resolve_name
 from tempfile import TemporaryFile
 
@@ -35,18 +38,26 @@ _PIDFD_OPEN = 434
 _SET_CHILD_SUBREAPER = 36
 """An option of prctl, from linux/prctl.h."""
 
-_IMPORTED = ("serve", "check", "pause", "status", "tail")
-"""The commands that run most often."""
+_IMPORTED = {
+    "mnc": (
+        *("mnc.__main__", "mnc.service.cluster_member"),
+        *(f"mnc.cli.{name}" for name in ("serve", "check", "pause", "status", "tail", "verify")),
+    ),
+    "python": ("nats", "psycopg", "wsproto"),
+}
+"""What each fork server imports. A script finds its own copy of the client, so that isn't here."""
 
 
 class ForkedProcess:
-    """A run of `mnc`, with those methods of `subprocess.Popen` that tests need."""
+    """A run of a program, with those methods of `subprocess.Popen` that tests need."""
 
-    def __init__(self, arguments, *, env, output, errors):
-        """`output` and `errors` are file descriptors."""
-        asking = _server(env.get("PYTHONPATH") or os.environ.get("PYTHONPATH"))
+    def __init__(self, arguments, *, env, output, errors, source=None, program="mnc"):
+        """`source`, `output` and `errors` are the file descriptors of its standard streams."""
+        self._program = program
+        asking = _server(program, env.get("PYTHONPATH") or os.environ.get("PYTHONPATH"))
         request = json.dumps({"arguments": arguments, "env": dict(env)}).encode()
-        socket.send_fds(asking, [len(request).to_bytes(4, "big")], [output, errors])
+        streams = [output, errors] if source is None else [output, errors, source]
+        socket.send_fds(asking, [len(request).to_bytes(4, "big")], streams)
         asking.sendall(request)
         self.pid = int.from_bytes(asking.recv(4), "big")
         self.returncode = None
@@ -69,7 +80,7 @@ class ForkedProcess:
             finally:
                 os.close(ended)
         if (code := self.poll()) is None:
-            raise subprocess.TimeoutExpired("mnc", timeout or 0)
+            raise subprocess.TimeoutExpired(self._program, timeout or 0)
         return code
 
     def send_signal(self, number):
@@ -98,6 +109,17 @@ class PipedProcess(ForkedProcess):
         self.wait()
         self.stdout.close()
         self.stderr.close()
+
+
+def start_program(command, *, env=os.environ, output, errors, source=None):
+    """Fork a Python module or script that has no options for Python, and spawn anything else."""
+    program, *arguments = map(str, command)
+    if program == sys.executable and (arguments[0] == "-m" or arguments[0].endswith(".py")):
+        return ForkedProcess(
+            arguments, env=env, output=output, errors=errors, source=source, program="python"
+        )
+    stdin = subprocess.DEVNULL if source is None else source
+    return subprocess.Popen(command, env=env, stdin=stdin, stdout=output, stderr=errors)
 
 
 def run_mnc(*arguments, env, timeout_s=60):
@@ -133,7 +155,7 @@ def _check_leaks(arguments, env, output, errors):
 
 
 @cache
-def _server(python_path):
+def _server(program, python_path):
     """Start the fork server, which exits with this process; return the socket to it.
 
     `python_path` may point to another version of `mnc`.
@@ -142,7 +164,7 @@ def _server(python_path):
     here, there = socket.socketpair()
     with there:
         server = subprocess.Popen(
-            [sys.executable, "-P", __file__, str(there.fileno())],
+            [sys.executable, "-P", __file__, program, str(there.fileno())],
             stdin=subprocess.DEVNULL,
             pass_fds=[there.fileno()],
             env=os.environ | ({"PYTHONPATH": python_path} if python_path else {}),
@@ -152,19 +174,17 @@ def _server(python_path):
     return here
 
 
-def _serve(asked):
-    """Fork for each request, until the test's process has exited."""
-    from mnc.__main__ import main  # noqa: PLC0415
-
-    for name in _IMPORTED:
+def _serve(program, asked):
+    """Fork for each request, and return its arguments in the fork. Exit with the test's process."""
+    for name in _IMPORTED[program]:
         with suppress(ModuleNotFoundError):  # an earlier version lacks some
-            importlib.import_module(f"mnc.cli.{name}")
+            importlib.import_module(name)
     gc.collect()
     gc.freeze()
     while True:
-        size, outputs, _, _ = socket.recv_fds(asked, 4, 2)
+        size, streams, _, _ = socket.recv_fds(asked, 4, 3)
         if not size:
-            return
+            sys.exit()
         request = b""
         while len(request) < int.from_bytes(size, "big"):
             request += asked.recv(65536)
@@ -177,32 +197,53 @@ def _serve(asked):
             asked.close()
             os.close(reading)
             os.close(writing)
-            _become(json.loads(request), outputs)
-            main()
-            return
+            return _become(json.loads(request), streams)
         os.wait()
         asked.sendall(os.read(reading, 4))
-        for descriptor in (reading, writing, *outputs):
+        for descriptor in (reading, writing, *streams):
             os.close(descriptor)
 
 
-def _become(request, outputs):
-    """Turn this fork into the requested process."""
-    for number, output in enumerate(outputs, 1):
-        os.dup2(output, number)
-        os.close(output)
+def _become(request, streams):
+    """Turn this fork into the requested process, and return its arguments."""
+    for number, stream in zip((1, 2, 0), streams, strict=False):
+        os.dup2(stream, number)
+        os.close(stream)
+    sys.stdin = open(0, closefd=False)  # noqa: SIM115
     sys.stdout = open(1, "w", closefd=False)  # noqa: SIM115
     sys.stderr = open(2, "w", buffering=1, closefd=False)  # noqa: SIM115 - by line, as usual
     os.environ.clear()
     os.environ.update(request["env"])
-    sys.argv = ["mnc", *request["arguments"]]
     random.seed()
+    return request["arguments"]
+
+
+def _run_mnc(arguments):
+    sys.argv = ["mnc", *arguments]
     for path, value in json.loads(os.environ.pop(CONSTANTS, "{}")).items():
         owner, _, name = path.rpartition(".")
         with suppress(ImportError, AttributeError):  # another version may lack it
             object.__setattr__(resolve_name(f"mnc.{owner}"), name, value)  # even if it is frozen
+    resolve_name("mnc.__main__:main")()
+
+
+def _run_python(arguments):
+    if arguments[0] == "-m":
+        sys.argv = arguments[1:]
+        runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
+    else:
+        sys.argv = arguments
+        sys.path.insert(0, str(Path(sys.argv[0]).parent))
+        runpy.run_path(sys.argv[0], run_name="__main__")
+
+
+def _main(program, descriptor):
+    try:
+        arguments = _serve(program, socket.socket(fileno=int(descriptor)))
+    except KeyboardInterrupt:
+        return
+    {"mnc": _run_mnc, "python": _run_python}[program](arguments)
 
 
 if __name__ == "__main__":
-    with suppress(KeyboardInterrupt):
-        _serve(socket.socket(fileno=int(sys.argv[1])))
+    _main(*sys.argv[1:])

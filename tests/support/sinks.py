@@ -8,9 +8,10 @@ from contextlib import ExitStack
 from pathlib import Path
 from uuid import uuid4
 
-import httpx
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
+from tests.support.forked import start_program
+from tests.support.http_client import HTTP
 from tests.support.jetstream import ask_jetstream
 from tests.support.postgres import running_postgres
 from tests.support.waiting import wait_until
@@ -22,7 +23,7 @@ from mnc.encode.document_id import encode_document_id
 _ROOT = Path(__file__).parents[2]
 TIMEOUT_S = 90
 
-SINK = (sys.executable, "-B", "-m", "mnc_postgres")
+SINK = (sys.executable, "-m", "mnc_postgres")
 CLIENT_PATH = {"PYTHONPATH": str(_ROOT / "clients" / "python")}
 _EXAMPLE = (sys.executable, "-B", _ROOT / "examples" / "python" / "copy_table.py")
 
@@ -41,8 +42,8 @@ class SinkProcess:
         self.http_port = None
         self._log_path = folder / f"sink-{uuid4().hex[:8]}.log"
         with self._log_path.open("w") as log:
-            self._process = subprocess.Popen(
-                command, env=env, stdin=subprocess.DEVNULL, stdout=log, stderr=log
+            self._process = start_program(
+                command, env=env, output=log.fileno(), errors=log.fileno()
             )
 
     @property
@@ -77,7 +78,7 @@ class SinkProcess:
         self._process.wait()
 
     def get(self, path):
-        return httpx.get(f"http://127.0.0.1:{self.http_port}{path}", trust_env=False, timeout=30)
+        return HTTP.get(f"http://127.0.0.1:{self.http_port}{path}", timeout=30)
 
     def metric(self, name, **labels):
         """Return the value of `mnc_postgres_<name>` with these labels, or None."""
