@@ -1,6 +1,7 @@
 """A bug in mnc or in a library stops only the collection that triggers it."""
 
 import pytest
+from tests.support.soak import variants
 from tests.support.waiting import wait_until
 
 _DOCUMENT = "of-the-document"
@@ -31,7 +32,7 @@ break_(MongoCheckpointStore, "save", lambda it, _: it.collection == "users")
 """
 
 
-@pytest.mark.parametrize("place", ["open", "write", "publish", "load_with_requests"])
+@pytest.mark.parametrize("place", ["open", "publish", *variants("write", "load_with_requests")])
 def test_an_unexpected_exception_stops_only_the_affected_collection(deploy, tmp_path, place):
     """`/readyz` names the collection, and no document data is logged.
 

@@ -17,7 +17,7 @@ from tests.support.released import (
     WITHOUT_SUPERSEDED_MARKERS,
     released_version,
 )
-from tests.support.soak import SOAK
+from tests.support.soak import SOAK, variants
 from tests.support.waiting import wait_until
 
 _OLDEST_ROLLING = "a24e598"
@@ -123,7 +123,12 @@ def test_a_cluster_on_the_first_mnc_release_can_be_upgraded_with_downtime(deploy
 
 @pytest.mark.parametrize(
     ("commit", "how"),
-    [*((it, "kill") for it in RELEASES), (WITHOUT_EXTENSIONS, "terminate")],
+    [
+        (LAST_RELEASE, "kill"),
+        (WITHOUT_EXTENSIONS, "kill"),
+        (WITHOUT_EXTENSIONS, "terminate"),
+        *variants(*((it, "kill") for it in RELEASES[1:-1])),
+    ],
 )
 @pytest.mark.short_timers("quiet checkpoints")
 def test_an_older_mnc_version_resumes_idle_collections_after_a_rollback(deploy, commit, how):
@@ -211,7 +216,7 @@ def test_a_running_snapshot_and_a_pause_survive_an_upgrade_and_a_rollback(deploy
 
 
 @pytest.mark.parametrize("seed", [0, *(pytest.param(it, marks=SOAK) for it in range(1, 10))])
-@pytest.mark.parametrize("commit", EACH_RELEASE)
+@pytest.mark.parametrize("commit", [LAST_RELEASE, *variants(*RELEASES[1:])])
 def test_verify_passes_for_several_streams_after_an_upgrade_and_a_rollback(
     deploy, start_own_nats, tmp_path, seed, commit
 ):

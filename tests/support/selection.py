@@ -19,6 +19,7 @@ from itertools import chain, islice
 from pathlib import Path
 
 import pytest
+from tests.support.servers import is_sharded
 
 _TESTS = Path(__file__).parents[1]
 
@@ -37,6 +38,12 @@ _ANY_MONGODB_WILL_DO = (
     "faults/test_mongo_upgrade.py",  # it chooses its own versions
 )
 """Tests for which MongoDB is only a source of events, so another version would show nothing new."""
+
+_SAMPLED_BEHIND_MONGOS = (
+    *("*/test_change_stream.py", "*/test_checkpoints.py", "*/test_discovery_source.py"),
+    *("*/test_documents.py", "*/test_oplog_size.py", "*/test_update_lookup.py"),
+)
+"""Behind a mongos, each event waits for all shards, so the other contract tests count as `slow`."""
 
 _LONGEST = (
     "deploy/test_image.py",
@@ -66,6 +73,9 @@ def add_markers(item):
     elif "mongodb" in has | derived:
         derived.add("sharded")
     if "sample" not in has if _is_in(item.path, _SAMPLED) else parameters_of(item).get("seed"):
+        derived.add("slow")
+    is_contract = _is_in(item.path, ("contract/*",))
+    if is_sharded() and is_contract and not _is_in(item.path, _SAMPLED_BEHIND_MONGOS):
         derived.add("slow")
     for name in derived - has:
         item.add_marker(name)

@@ -265,7 +265,7 @@ _AT_ONCE = 5
 
 
 @pytest.mark.parametrize("kind", GENERATORS)
-@pytest.mark.parametrize("seed", seeds(4, soak=2000))
+@pytest.mark.parametrize("seed", seeds(2, soak=2000))
 def test_random_commands_and_faults_keep_the_delivery_guarantees(seed, kind):
     """Each change is stored once, sinks match MongoDB, and no command reports success early."""
     broken = {}

@@ -45,7 +45,7 @@ def _replay(*arguments):
     return done.stdout
 
 
-@pytest.mark.parametrize("seed", seeds(2, soak=500))
+@pytest.mark.parametrize("seed", seeds(1, soak=500))
 def test_a_simulated_cluster_keeps_its_invariants_under_random_faults(seed):
     """Despite crashes, freezes and outages, each change is stored once and the cluster recovers."""
     _replay(seed, "--quiet")
