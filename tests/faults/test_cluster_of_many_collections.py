@@ -52,7 +52,7 @@ def patient_http(monkeypatch):
 @pytest.mark.parametrize(
     ("count", "max_payload_bytes", "election_timeout_s"),
     [
-        (400, 16 * 1024, 5),
+        (800, 32 * 1024, 5),
         pytest.param(20_000, 1024 * 1024, 1, marks=SOAK),
     ],
 )
@@ -71,7 +71,7 @@ def test_a_cluster_with_many_collections_survives_failovers_and_a_wiped_disk(  #
     To rejoin, the wiped instance needs the Raft snapshot, which lists so many collections that it
     exceeds NATS' `max_payload`.
 
-    The variant with 400 collections has a long election timeout, because other tests load the same
+    The variant with 800 collections has a long election timeout, because other tests load the same
     machine. The test records the number of elections, ideally three, but doesn't assert it.
     """
     names = [f"{_PREFIX}{uuid4().hex}" for _ in range(count)]
