@@ -37,10 +37,7 @@ _STOP_REPLICATION = "stopReplProducer"
 
 _WAIT_MS = 20_000
 
-_SMALL = (
-    *("--wiredTigerEngineConfigString", "log=(prealloc=false,file_max=10MB)"),
-    *("--oplogSize", "64"),
-)
+_SMALL = (*("--oplogSize", "64"),)
 
 Document = dict[str, Any]
 

@@ -58,6 +58,7 @@ def start_mongod_alone(data_dir, *args, port=0, release=RELEASE):
             mongodb_program(release),
             *("--dbpath", database_dir, "--bind_ip", "127.0.0.1", "--port", str(port)),
             *("--nounixsocket", "--wiredTigerCacheSizeGB", "0.25"),
+            *("--wiredTigerEngineConfigString", "log=(prealloc=false,file_max=10MB)"),
             *("--setParameter", "diagnosticDataCollectionEnabled=false"),
             *args,
         ],
