@@ -37,7 +37,7 @@ _STOP_REPLICATION = "stopReplProducer"
 
 _WAIT_MS = 20_000
 
-_SMALL = (*("--oplogSize", "64"),)
+_SMALL = ("--oplogSize", "64")
 
 Document = dict[str, Any]
 
