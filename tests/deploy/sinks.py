@@ -5,6 +5,7 @@ from contextlib import contextmanager, suppress
 
 import httpx
 import pytest
+from tests.support.http_client import HTTP
 from tests.support.postgres import running_postgres
 from tests.support.waiting import wait_until
 
@@ -38,7 +39,7 @@ class SinkServers:
         (folder / "nats-server-url").write_text(self._deployment.nats_url + "\n")
 
     def get(self, path):
-        return httpx.get(f"http://127.0.0.1:{self.http_port}{path}", trust_env=False)
+        return HTTP.get(f"http://127.0.0.1:{self.http_port}{path}")
 
     @contextmanager
     def replicating(self, command, *, env=None, table="users"):

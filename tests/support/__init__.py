@@ -19,7 +19,7 @@
 | `connector` | `mnc serve` as a process |
 | `deployment` | a database, a stream, and the connectors between them |
 | `cluster` | several instances of one deployment |
-| `forked` | a quick start of `mnc` for short commands |
+| `forked` | a quick start of `mnc`, the sink and the Python clients |
 | `released` | earlier versions of `mnc` |
 | `earlier_connector` | what the predecessor of `mnc` leaves behind |
 | `sinks` | `mnc-postgres` as a process |
@@ -58,5 +58,6 @@
 | `sanitizers` | the pytest plugin of `.scripts/sanitize` |
 | `setting_coverage` | the marker `setting` |
 | `logs` | the logging configuration |
+| `http_client` | one HTTP client for polling |
 | `asyncio_loop` | asyncio's event loop, for nats-py without `mnc` |
 """

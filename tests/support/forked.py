@@ -1,4 +1,4 @@
-"""Start Python programs without their imports, which take most of the CPU of a short run.
+"""Start Python programs without repeating their imports, which take most of a short run's CPU.
 
 A fork server imports everything once, and forks for each start. The new process behaves like any
 other: it can be killed and frozen, has its own environment, and exits as usual. The test's
@@ -112,7 +112,7 @@ class PipedProcess(ForkedProcess):
 
 
 def start_program(command, *, env=os.environ, output, errors, source=None):
-    """Fork a Python module or script that has no options for Python, and spawn anything else."""
+    """Fork `python -m module` and `python script.py`, and spawn any other command."""
     program, *arguments = map(str, command)
     if program == sys.executable and (arguments[0] == "-m" or arguments[0].endswith(".py")):
         return ForkedProcess(
