@@ -41,10 +41,12 @@ def test_position_markers_are_renewed_so_that_nats_reads_little_of_a_large_strea
     """
     with aged_stream(mongod, tmp_path, markers=Markers.KEPT_UP) as aged:
         assert aged.deployment.run("pause", BUSY).returncode == 0
-        aged.grow(20_000_000)
-        end = aged.state["last_seq"] - len(COLLECTIONS)
+        messages, message_bytes = 1000, 20_000
+        aged.grow(messages * message_bytes, subjects=messages)
+        # A marker that was renewed during the growth stays there, unless a whole block follows it.
+        near_seq = aged.state["last_seq"] - BLOCK_BYTES // message_bytes
         wait_until(
-            lambda: all(aged.marker_seq(it) > end for it in COLLECTIONS),
+            lambda: all(aged.marker_seq(it) > near_seq for it in COLLECTIONS),
             timeout_s=60,
             what="renewed markers",
         )
