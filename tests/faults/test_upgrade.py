@@ -360,12 +360,14 @@ def test_an_upgrade_removes_outdated_position_markers_left_by_an_older_version(d
     deployment = deploy(collections=["users", "movies"])
     url, stream = deployment.nats_url, deployment.stream
     connector = deployment.start_ready(**released_version(VERSION_0_1))
-    for count, name in enumerate(["users", "movies"] * 12, 1):
+    # Each collection alone exceeds the budget of 19 markers, because the first cleanup may begin
+    # before the other collection has started.
+    for count, name in enumerate(["users", "movies"] * 20, 1):
         deployment.db[name].insert_one({})
         wait_until(lambda count=count: count_events(url, stream) == count, what="the event")
     connector.terminate()
-    assert len(read_messages(url, stream)) > 2 * 24
+    assert len(read_messages(url, stream)) > 2 * 40
     deployment.start_ready()
-    wait_until(lambda: len(read_messages(url, stream)) == 24 + 2, what="the cleanup")
+    wait_until(lambda: len(read_messages(url, stream)) == 40 + 2, what="the cleanup")
     deployment.db.users.insert_one({})
-    deployment.finish(25)
+    deployment.finish(41)
