@@ -351,7 +351,7 @@ def test_an_older_mnc_version_resumes_from_a_stream_with_outdated_position_marke
     assert [count > 1 for count in markers] == [True, keeps_them, True]
 
 
-@pytest.mark.short_timers("rollups")
+@pytest.mark.short_timers("markers")
 def test_an_upgrade_removes_outdated_position_markers_left_by_an_older_version(deploy):
     """Version 0.1.0 lets markers accumulate up to a limit for each collection.
 
@@ -360,14 +360,14 @@ def test_an_upgrade_removes_outdated_position_markers_left_by_an_older_version(d
     deployment = deploy(collections=["users", "movies"])
     url, stream = deployment.nats_url, deployment.stream
     connector = deployment.start_ready(**released_version(VERSION_0_1))
-    # Each collection alone exceeds the budget of 19 markers, because the first cleanup may begin
-    # before the other collection has started.
-    for count, name in enumerate(["users", "movies"] * 20, 1):
+    # Each collection stays below the old limit, but exceeds the new budget on its own, because the
+    # first cleanup may begin before the other collection has started.
+    for count, name in enumerate(["users", "movies"] * 12, 1):
         deployment.db[name].insert_one({})
         wait_until(lambda count=count: count_events(url, stream) == count, what="the event")
     connector.terminate()
-    assert len(read_messages(url, stream)) > 2 * 40
+    assert len(read_messages(url, stream)) > 2 * 24
     deployment.start_ready()
-    wait_until(lambda: len(read_messages(url, stream)) == 40 + 2, what="the cleanup")
+    wait_until(lambda: len(read_messages(url, stream)) == 24 + 2, what="the cleanup")
     deployment.db.users.insert_one({})
-    deployment.finish(41)
+    deployment.finish(25)
