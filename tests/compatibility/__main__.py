@@ -23,7 +23,7 @@ import tomllib
 from pathlib import Path
 
 from tests.support.consumers import CLIENT_VERSION
-from tests.support.released import LAST_RELEASE, VERSION_0_1
+from tests.support.released import LAST_RELEASE
 
 from mnc import __version__
 
@@ -44,64 +44,10 @@ _SITE_TESTS = "tests/deploy/test_site.py"
 _ADAPTATIONS = (
     # The READMEs show newer programs than the release's manual, whose programs must still run.
     ("tests/integration/clients/test_workers.py", r' +assert .*source in .*"README.md".*\n', ""),
-    # An addition breaks no program. A missing export still fails this test.
-    (
-        "tests/integration/clients/test_conformance.py",
-        '"WorkerState", "makeChange"',
-        r'\g<0>, "restoreChange"',
-    ),
     # This test runs a copy of the package, which must be the current one.
     ("tests/integration/commands/test_missing_encoder.py", r"\*mnc\.__path__", '"src/mnc"'),
-    # This test accepted a reading of the usage from between the last payload and its event.
-    (
-        "tests/integration/nats/test_retention.py",
-        r'usage\(\)\["payload_bytes"\] > 5 \* _MIB',
-        (
-            r'\g<0> and usage()["bytes"] >= sum(_info(deployment, it)["state"]["bytes"]'
-            " for it in (None, _payloads(deployment)))"
-        ),
-    ),
 )
 """Substitutions in a release's files, where an expected failure would hide other breaks."""
-
-_ADAPTATIONS_UP_TO_0_1 = (
-    # Private names have moved. Test files that import them would not even be collected.
-    (
-        "generate/audit_model.py",
-        r"from mnc_client import (Position, _.*)",
-        lambda it: "from mnc_client.audit import " + re.sub(r"_(\w+)", r"\1 as _\1", it[1]),
-    ),
-    (
-        "tests/integration/clients/test_clients.py",
-        r"(from mnc_client import \([^)]*)_classify,\s*_to_change,",
-        (
-            r"from mnc_client.outage import _classify\n"
-            r"from mnc_client.decoding import to_change as _to_change\n\1"
-        ),
-    ),
-    # A test waits for a cleanup of 20 markers, which now begins at a budget for the whole stream.
-    (
-        "tests/support/timers.py",
-        r'"nats.markers.rollup_guard._REST_S": 4',
-        r'\g<0>, "nats.markers.marker_placement._MIN_BUDGET": 19',
-    ),
-    # nats-server's garbage collector frees cached blocks at random, which inflates counts of reads.
-    (
-        "tests/support/aged.py",
-        r"( +)(server = start_nats_server\()",
-        (
-            r"\1import os, unittest.mock\n"
-            r"\1with unittest.mock.patch.dict(os.environ, GOGC='off', GOMEMLIMIT='1GiB'): \2"
-        ),
-    ),
-    # This subscription is optional. Any other denial still fails these tests.
-    (
-        "tests/integration/nats/test_permissions.py",
-        r'if "Violation" in line',
-        r'\g<0> and "ADVISORY.CONSUMER.CREATED" not in line',
-    ),
-)
-"""Further substitutions for 0.1.0 and earlier commits. They would weaken later releases' tests."""
 
 _IMPORT_GUARD = """
 if "tests.compatibility.plugin" not in __import__("sys").modules:
@@ -166,9 +112,7 @@ def _add_release(commit, checkout, release):
     with (release / "src" / "mnc" / "__init__.py").open("a") as package:
         package.write(_IMPORT_GUARD)
     _use_current_versions(checkout, release)
-    is_after_0_1 = bool(_git("rev-list", "--max-count=1", f"{VERSION_0_1}..{commit}"))
-    adaptations = _ADAPTATIONS if is_after_0_1 else _ADAPTATIONS + _ADAPTATIONS_UP_TO_0_1
-    for name, pattern, replacement in adaptations:
+    for name, pattern, replacement in _ADAPTATIONS:
         if (path := checkout / name).exists():
             path.write_text(re.sub(pattern, replacement, path.read_text()))
     _use_current_wording(commit, checkout)
