@@ -30,7 +30,7 @@ from mnc.nats.connection.client import PatchedClient
 from mnc.nats.connection.failures import VAGUE, describe
 from mnc.nats.connection.liveness import SAMPLE_INTERVAL_S, Liveness
 from mnc.nats.connection.names import NO_DNS, getaddrinfo, servers_in
-from mnc.nats.connection.python314 import trio_asyncio
+from mnc.nats.connection.newer_pythons import trio_asyncio
 from mnc.nats.connection.security import connect_options, login_in_use
 from mnc.nats.connection.subscriptions import PendingRequests, Subscriptions
 from mnc.nats.connection.violations import Denials

@@ -9,7 +9,7 @@ from urllib.parse import urlsplit
 import trio
 
 from mnc import name_lookup
-from mnc.nats.connection.python314 import trio_asyncio
+from mnc.nats.connection.newer_pythons import trio_asyncio
 from mnc.nats.connection.transports import WEBSOCKET_PORTS
 
 NO_DNS: Final = (

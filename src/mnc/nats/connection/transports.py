@@ -30,7 +30,7 @@ from wsproto.events import (
 from wsproto.utilities import LocalProtocolError, RemoteProtocolError
 
 from mnc.nats.connection.failures import NoWebSocketError
-from mnc.nats.connection.python314 import trio_asyncio
+from mnc.nats.connection.newer_pythons import trio_asyncio
 from mnc.nats.connection.subscriptions import Receiver
 from mnc.nats.connection.wire_format import read_headers
 

@@ -18,7 +18,7 @@ from nats.aio.transport import TcpTransport
 from tests.support.asyncio_loop import run_asyncio
 
 from mnc.nats.connection.client import PatchedClient
-from mnc.nats.connection.python314 import trio_asyncio
+from mnc.nats.connection.newer_pythons import trio_asyncio
 from mnc.nats.connection.subscriptions import Subscriptions
 from mnc.nats.connection.transports import DirectTransport, pass_on
 

@@ -8,7 +8,7 @@ from mnc_postgres.nats_connection import _Client as SinkClient
 from nats.aio.client import Client
 
 from mnc.nats.connection.client import PatchedClient
-from mnc.nats.connection.python314 import trio_asyncio
+from mnc.nats.connection.newer_pythons import trio_asyncio
 
 _INFO = b'INFO {"server_id":"x","version":"2.10.0","proto":1,"max_payload":1048576}\r\n'
 

@@ -1,7 +1,7 @@
-"""Import trio-asyncio, with the patches that it needs on Python 3.14.
+"""Import trio-asyncio, with the patches that it needs on Python 3.14 and 3.15.
 
 Up to Python 3.13, trio-asyncio is left unchanged. Always import trio-asyncio from here, and remove
-this module once trio-asyncio has a release for Python 3.14.
+this module once trio-asyncio has a release for these versions.
 """
 
 import asyncio
@@ -56,3 +56,20 @@ else:
         return handle
 
     trio_asyncio.TrioEventLoop.call_soon = _call_soon
+
+if sys.version_info >= (3, 15):
+
+    def _ignoring_context(add: Callable[..., object]) -> Callable[..., object]:
+        """Wrap a method that registers a socket's callback, to accept the transport's `context`.
+
+        As in earlier versions of Python, the callback runs in a copy of the caller's context.
+        """
+
+        def wrapper(*args: object, context: Context | None = None) -> object:  # noqa: ARG001
+            return add(*args)
+
+        return wrapper
+
+    for _name in ("_add_reader", "_add_writer"):
+        _method = getattr(trio_asyncio.TrioEventLoop, _name)
+        setattr(trio_asyncio.TrioEventLoop, _name, _ignoring_context(_method))
