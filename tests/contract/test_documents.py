@@ -220,6 +220,14 @@ async def test_a_search_in_windows_finds_each_id_of_any_type_once(users, mongo_c
     assert (_keys(found), searches > 10) == (keys, True)
 
 
+async def test_a_window_with_more_matches_than_the_limit_is_searched_again(users, mongo_client):
+    users.collection.insert_many({"_id": number} for number in range(600))
+    app = users.source._connection._app_name
+    with failing(mongo_client, "find", code=50, app=app, mode={"times": 1}):
+        found, _ = await users.search_all("{}", limit=50)
+    assert _ids(found) == list(range(600))
+
+
 async def test_a_search_of_a_clustered_collection_stays_between_its_bounds(users, mongod):
     users.create(**_CLUSTERED)
     users.collection.insert_many({"_id": number} for number in range(100))
