@@ -34,21 +34,18 @@ var __toESM = (mod, isNodeMode, target) => (target = mod != null ? __create(__ge
 ));
 var __toCommonJS = (mod) => __copyProps(__defProp({}, "__esModule", { value: true }), mod);
 
-// src/load-bson.cjs
-var require_load_bson = __commonJS({
-  "src/load-bson.cjs"(exports2, module2) {
-    module2.exports = function loadBson2() {
-      try {
-        const { BSON } = require("mongodb");
-        return BSON?.EJSON ? BSON : require("node:module").createRequire(require.resolve("mongodb"))("bson");
-      } catch {
-      }
-      try {
-        return require("bson");
-      } catch (cause) {
-        throw new Error("a change's BSON fields need the package bson: npm install bson", { cause });
-      }
-    };
+// src/optional-packages.cjs
+var require_optional_packages = __commonJS({
+  "src/optional-packages.cjs"(exports2) {
+    if (typeof exports2 === "object") {
+      exports2.requireOptional = (name) => {
+        try {
+          return name === "mongodb" ? require("mongodb") : require("bson");
+        } catch {
+          return void 0;
+        }
+      };
+    }
   }
 });
 
@@ -247,8 +244,33 @@ var import_node_buffer = require("node:buffer");
 var import_node_querystring = require("node:querystring");
 var import_node_util2 = require("node:util");
 
-// src/bson-types.mjs
-var import_load_bson = __toESM(require_load_bson(), 1);
+// src/load-bson.mjs
+var import_node_module = require("node:module");
+var packages = __toESM(require_optional_packages(), 1);
+function loadBson() {
+  const { requireOptional } = { ...packages };
+  const ofDriver = requireOptional?.("mongodb")?.BSON;
+  if (ofDriver?.EJSON) return ofDriver;
+  try {
+    return (0, import_node_module.createRequire)((0, import_node_module.createRequire)(ownFile()).resolve("mongodb"))("bson");
+  } catch {
+  }
+  try {
+    return requireOptional?.("bson") ?? (0, import_node_module.createRequire)(ownFile())("bson");
+  } catch (cause) {
+    throw new Error("a change's BSON fields need the package bson: npm install bson", { cause });
+  }
+}
+function ownFile() {
+  const { prepareStackTrace, stackTraceLimit } = Error;
+  try {
+    Error.stackTraceLimit = 1;
+    Error.prepareStackTrace = (_, [frame]) => frame.getFileName();
+    return String(new Error().stack);
+  } finally {
+    Object.assign(Error, { prepareStackTrace, stackTraceLimit });
+  }
+}
 
 // src/names.mjs
 var import_node_crypto = require("node:crypto");
@@ -324,7 +346,7 @@ var CONSTANTS = {
 var STRING_OR_NUMBER = /"[^"\\]*(?:\\.[^"\\]*)*"|-?\d[\d.eE+-]*/g;
 var TYPE_KEY = /^\$(oid|uuid|binary|date|number(Int|Double|Decimal)|timestamp|regex|regularExpression|code|m(in|ax)Key)$/;
 var loaded;
-var bson = () => loaded ??= (0, import_load_bson.default)();
+var bson = () => loaded ??= loadBson();
 function parseExactly(text) {
   const wrap = (token) => /^-?\d{16,}$/.test(token) ? `{"$numberLong":"${token}"}` : token;
   return JSON.parse(text.replace(STRING_OR_NUMBER, wrap));

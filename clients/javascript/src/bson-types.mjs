@@ -1,6 +1,6 @@
 // Converts ids and documents to the types of the package `bson`, which is an optional dependency.
 
-import loadBson from "./load-bson.cjs";
+import { loadBson } from "./load-bson.mjs";
 import { toId } from "./names.mjs";
 
 /** @type {Record<string, unknown>} */

@@ -4,7 +4,7 @@
 /** @import { DamagedPayloadError, NoDocumentError } from "./errors.mjs" */
 
 /**
- * @template [Document=Record<string, unknown>]
+ * @template [Document=Record<string, any>]
  * @typedef {object} ChangeBase
  * @property {string} operation MongoDB's name, or `read`, `snapshotBegin` or `snapshotEnd`.
  * @property {number} sequence The message's sequence number in the stream.
@@ -27,7 +27,7 @@
 /**
  * These fields are getters, so `{...change}` omits them. The BSON fields need the package `bson`.
  *
- * @template [Document=Record<string, unknown>]
+ * @template [Document=Record<string, any>]
  * @typedef {object} ChangeDetails
  * @property {string} database Empty if the message lacks it.
  * @property {string} collection The collection's name, without its database.
@@ -38,9 +38,9 @@
  * @property {Record<string, string>} headers The fields that NATS_HEADER_FIELDS has copied.
  * @property {Uint8Array} payload The message's data, or the large payload that it refers to.
  * @property {any} bsonId The `_id` in the driver's types, or undefined without a document.
- * @property {Bson<Document> | undefined} bsonDocument The document in the driver's types. Of a
- *   plain document, only the `_id` has its type.
- * @property {Bson<Document> | undefined} bsonPreviousDocument The pre-image in the driver's types.
+ * @property {BsonDocument<Document> | undefined} bsonDocument The document in the driver's types.
+ *   Of a plain document, only the `_id` has its type.
+ * @property {BsonDocument<Document> | undefined} bsonPreviousDocument The pre-image, likewise.
  */
 
 /**
@@ -57,10 +57,26 @@
  */
 
 /**
+ * As in the driver, a document also has fields that its type doesn't declare, such as `_id`.
+ *
+ * @template Document
+ * @typedef {Bson<Document> & Undeclared<Document>
+ *   & ("_id" extends keyof Document ? {} : {_id?: any})} BsonDocument
+ */
+
+/**
+ * A union of types only gains `_id`, because `"card" in document` must still tell its types apart.
+ *
+ * @template Document
+ * @typedef {(Document extends unknown ? keyof Document : never) extends keyof Document
+ *   ? Record<string, any> : {_id?: unknown}} Undeclared
+ */
+
+/**
  * One change. `action` says what a copy of the collection has to do; check it to get the types of
  * `key` and `document`. The details are optional, so that an object literal can be a Change.
  *
- * @template [Document=Record<string, unknown>]
+ * @template [Document=Record<string, any>]
  * @typedef {ChangeBase<Document> & Partial<ChangeDetails<Document>> & (
  *   | DocumentIdentity & {action: "upsert", document: Document}
  *   | DocumentIdentity & NoDocument & {action: "delete"}
@@ -85,7 +101,7 @@
 /**
  * A change that comes from the client, and therefore has all details.
  *
- * @template [Document=Record<string, unknown>]
+ * @template [Document=Record<string, any>]
  * @typedef {Change<Document> & ChangeDetails<Document>} DeliveredChange
  */
 

@@ -25,7 +25,7 @@ const BATCH_PAYLOAD_BYTES = 16 * 2 ** 20;
  * the changes before that message. With `yieldUnreadable`, such a message becomes a change with the
  * action `unreadable` instead.
  *
- * @template [Document=Record<string, unknown>] The type of the documents, which isn't validated.
+ * @template [Document=Record<string, any>] The type of the documents, which isn't validated.
  * @param {NatsConnection} connection
  * @param {string} stream
  * @param {string} collection

@@ -30,7 +30,7 @@ const UUID = /^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$/;
  * message without its document are `unreadable`, with an `error` and the fields that are known.
  * Throws PermissionDeniedError. Waits while NATS is unavailable.
  *
- * @template [Document=Record<string, unknown>]
+ * @template [Document=Record<string, any>]
  * @param {NatsConnection} connection
  * @param {JsMsg} message
  * @param {RequestOptions} [options]

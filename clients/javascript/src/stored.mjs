@@ -12,7 +12,7 @@ import { NoDocumentError } from "./errors.mjs";
  *
  * Throws SyntaxError or TypeError for anything else.
  *
- * @template [Document=Record<string, unknown>]
+ * @template [Document=Record<string, any>]
  * @param {string | object} json
  * @returns {DeliveredChange<Document>}
  */

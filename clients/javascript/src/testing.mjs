@@ -29,7 +29,7 @@ import { digest, splitName, toName, toToken } from "./names.mjs";
  * Values are Extended JSON or have the driver's types. Throws TypeError for an unknown operation or
  * a missing id.
  *
- * @template [Document=Record<string, unknown>]
+ * @template [Document=Record<string, any>]
  * @param {string} operation
  * @param {Record<string, any> | null} [document]
  * @param {MakeChangeOptions} [options]

@@ -8,14 +8,14 @@ from pathlib import Path
 import pytest
 from tests.conformance.services import unlinked
 from tests.support.consumers import require_current_node, run_tool
-from tests.support.released import released_checkout
+from tests.support.released import LAST_RELEASE, VERSION_0_1, VERSION_0_2, released_checkout
 
 __all__ = ["unlinked"]
 
 _ROOT = Path(__file__).parents[3]
-_WITHOUT_DETAILS = "1aaff7ff"
+_HANDLERS = {"earlier.mts": VERSION_0_1, "of_1_2.mts": VERSION_0_2, "of_1_3.mts": LAST_RELEASE}
 _BABEL = "@babel/plugin-transform-modules-commonjs"
-_TOOLS = ("jest@30", f"{_BABEL}@7", "publint@0.3", "@arethetypeswrong/cli@0.18")
+_TOOLS = ("jest@30", f"{_BABEL}@7", "publint@0.3", "@arethetypeswrong/cli@0.18", "rollup@4")
 _OF_OUTBOX = ("mongoose@8", "@opentelemetry/api@1", "@opentelemetry/sdk-trace-node@2")
 
 
@@ -38,6 +38,7 @@ def project(client_packages, tmp_path_factory):
         *_OF_OUTBOX,
         cwd=folder,
     )
+    shutil.copytree(folder / "node_modules" / "mnc-client", folder / "vendored")
     return folder
 
 
@@ -50,10 +51,11 @@ def test_the_manuals_examples_and_code_for_an_older_client_compile_in_strict_typ
     for page in ("workers", "clients"):
         manual = (_ROOT / "docs" / f"{page}.md").read_text()
         (project / f"{page}.mts").write_text(manual.split("```js\n")[1].partition("```")[0])
-    types = released_checkout(_WITHOUT_DETAILS) / "clients" / "javascript" / "mnc-client.d.mts"
-    shutil.copy(types, project / "released.d.mts")
-    earlier = (project / "earlier.mts").read_text()
-    (project / "control.mts").write_text(earlier.replace('"mnc-client"', '"./released.mjs"'))
+    for name, commit in _HANDLERS.items():
+        copy = project / "node_modules" / commit  # where Jest ignores it
+        shutil.copytree(released_checkout(commit) / "clients" / "javascript", copy)
+        control = (project / name).read_text().replace("mnc-client", f"{copy}/mnc-client.mjs")
+        (project / f"control_{name}").write_text(control)
     options = ("--strict", "--noEmit", "--skipLibCheck", "--module", "nodenext")
     run_tool("npx", "--no", "--", "tsc", *project.glob("*.[cm]ts"), *options, cwd=project)
 
@@ -76,7 +78,6 @@ def test_the_package_is_sound_for_every_kind_of_module_resolution(project, clien
 def test_jest_loads_the_client_by_default_and_through_babel(project):
     """The second test converts the ES modules themselves, as with a vendored client."""
     source = (project / "drivers_types.mjs").read_text() + 'test("loads", () => {});'
-    shutil.copytree(project / "node_modules" / "mnc-client", project / "vendored")
     (project / "installed.test.js").write_text(source)
     (project / "vendored.test.js").write_text(
         source.replace('"mnc-client"', '"./vendored/mnc-client.mjs"')
@@ -86,10 +87,61 @@ def test_jest_loads_the_client_by_default_and_through_babel(project):
     run_tool("npx", "--no", "--", "jest", *options, cwd=project)
 
 
-def test_a_bundle_has_the_drivers_bson_types_without_node_modules(project, tmp_path):
-    options = ("--bundle", "--platform=node", f"--outfile={tmp_path}/bundle.cjs")
-    run_tool("npx", "--no", "--", "esbuild", "drivers_types.mjs", *options, cwd=project)
-    run_tool("node", "bundle.cjs", cwd=tmp_path)
+_WITHOUT_BSON = """
+import assert from "node:assert/strict";
+import { makeChange } from "mnc-client";
+const change = makeChange("insert", { _id: 1 });
+assert.equal(change.id, 1);
+assert.throws(() => change.bsonId, /npm install bson/);
+"""
+_REQUIRE = "const require = process.getBuiltinModule('module').createRequire(import.meta.url);"
+"""What the driver itself needs in an ES module."""
+_SUFFIXES = {"esm": "mjs", "cjs": "cjs"}
+
+
+def _application(project, folder, client, driver):
+    """Write `app.mjs`, beside the packages that it needs for its build."""
+    source = _WITHOUT_BSON if driver == "absent" else (project / "drivers_types.mjs").read_text()
+    (folder / "app.mjs").write_text(source.replace("mnc-client", client))
+    for copied in ("vendored", "node_modules/mnc-client"):
+        shutil.copytree(project / copied, folder / copied)
+    for name in ("@nats-io", *(() if driver == "absent" else ("mongodb", "bson"))):
+        (folder / "node_modules" / name).symlink_to(project / "node_modules" / name)
+
+
+def _run_from_elsewhere(bundle):
+    """Like a process manager, whose own script and folder aren't the application's."""
+    run_tool("node", "--eval", f"import({json.dumps(str(bundle))})", cwd="/")
+
+
+@pytest.mark.parametrize("client", ["mnc-client", "./vendored/mnc-client.mjs"])
+@pytest.mark.parametrize("driver", ["bundled", "external", "external but bson", "absent"])
+@pytest.mark.parametrize("kind", _SUFFIXES)
+def test_a_bundle_has_the_drivers_bson_types(project, tmp_path, kind, driver, client):
+    """Without the driver and `bson`, only the BSON fields fail."""
+    _application(project, tmp_path, client, driver)
+    bundle = tmp_path / f"dist/app.{_SUFFIXES[kind]}"
+    options = {
+        "bundled": [f"--banner:js={_REQUIRE}"] if kind == "esm" else [],
+        "external": ["--external:mongodb", "--external:bson"],
+        "external but bson": ["--external:mongodb"],
+        "absent": [],
+    }[driver]
+    options += ["--bundle", "--platform=node", f"--format={kind}", f"--outfile={bundle}"]
+    run_tool(project / "node_modules/.bin/esbuild", "app.mjs", *options, cwd=tmp_path)
+    if "external" not in driver:
+        shutil.rmtree(tmp_path / "node_modules")
+    _run_from_elsewhere(bundle)
+
+
+@pytest.mark.parametrize("driver", ["external", "absent"])
+@pytest.mark.parametrize("kind", _SUFFIXES)
+def test_rollup_bundles_a_vendored_client_without_plugins(project, tmp_path, kind, driver):
+    _application(project, tmp_path, "./vendored/mnc-client.mjs", driver)
+    bundle = tmp_path / f"dist/app.{_SUFFIXES[kind]}"
+    options = (f"--format={kind}", f"--file={bundle}")
+    run_tool(project / "node_modules/.bin/rollup", "app.mjs", *options, cwd=tmp_path)
+    _run_from_elsewhere(bundle)
 
 
 def test_a_rejected_promise_or_a_timeout_in_a_handler_counts_as_a_failed_attempt(project, unlinked):

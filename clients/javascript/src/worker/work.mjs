@@ -16,7 +16,7 @@ import { WorkerState } from "./state.mjs";
 /**
  * Run a worker whose handler takes up to `batchSize` changes at a time, in order.
  *
- * @template [Document=Record<string, unknown>]
+ * @template [Document=Record<string, any>]
  * @overload
  * @param {NatsConnection} connection
  * @param {string} stream
@@ -29,7 +29,7 @@ import { WorkerState } from "./state.mjs";
 /**
  * Run a worker whose handler also gets a signal, which is aborted after `timeoutMs`.
  *
- * @template [Document=Record<string, unknown>]
+ * @template [Document=Record<string, any>]
  * @overload
  * @param {NatsConnection} connection
  * @param {string} stream
@@ -48,7 +48,7 @@ import { WorkerState } from "./state.mjs";
  * Throws ChangesLostError and PermissionDeniedError, and other errors for bad options, a name that is
  * taken, a server that is too old or a missing stream. Waits while NATS is unavailable.
  *
- * @template [Document=Record<string, unknown>]
+ * @template [Document=Record<string, any>]
  * @overload
  * @param {NatsConnection} connection
  * @param {string} stream

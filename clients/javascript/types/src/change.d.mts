@@ -1,4 +1,4 @@
-export type ChangeBase<Document = Record<string, unknown>> = {
+export type ChangeBase<Document = Record<string, any>> = {
     /**
      * MongoDB's name, or `read`, `snapshotBegin` or `snapshotEnd`.
      */
@@ -44,7 +44,7 @@ export type DocumentIdentity = {
 /**
  * These fields are getters, so `{...change}` omits them. The BSON fields need the package `bson`.
  */
-export type ChangeDetails<Document = Record<string, unknown>> = {
+export type ChangeDetails<Document = Record<string, any>> = {
     /**
      * Empty if the message lacks it.
      */
@@ -79,14 +79,14 @@ export type ChangeDetails<Document = Record<string, unknown>> = {
      */
     bsonId: any;
     /**
-     * The document in the driver's types. Of a
-     * plain document, only the `_id` has its type.
+     * The document in the driver's types.
+     * Of a plain document, only the `_id` has its type.
      */
-    bsonDocument: Bson<Document> | undefined;
+    bsonDocument: BsonDocument<Document> | undefined;
     /**
-     * The pre-image in the driver's types.
+     * The pre-image, likewise.
      */
-    bsonPreviousDocument: Bson<Document> | undefined;
+    bsonPreviousDocument: BsonDocument<Document> | undefined;
 };
 /**
  * A document's type as the driver returns it: `{$date: string}` becomes a Date, and the driver's own
@@ -98,10 +98,22 @@ export type Bson<Value> = unknown extends Value ? any : Value extends Date | Reg
     $date: unknown;
 } ? Date : Value extends object ? [Extract<keyof Value, `$${string}`>] extends [never] ? { [Name in keyof Value]: Bson<Value[Name]>; } : any : Value;
 /**
+ * As in the driver, a document also has fields that its type doesn't declare, such as `_id`.
+ */
+export type BsonDocument<Document> = Bson<Document> & Undeclared<Document> & ("_id" extends keyof Document ? {} : {
+    _id?: any;
+});
+/**
+ * A union of types only gains `_id`, because `"card" in document` must still tell its types apart.
+ */
+export type Undeclared<Document> = (Document extends unknown ? keyof Document : never) extends keyof Document ? Record<string, any> : {
+    _id?: unknown;
+};
+/**
  * One change. `action` says what a copy of the collection has to do; check it to get the types of
  * `key` and `document`. The details are optional, so that an object literal can be a Change.
  */
-export type Change<Document = Record<string, unknown>> = ChangeBase<Document> & Partial<ChangeDetails<Document>> & ((DocumentIdentity & {
+export type Change<Document = Record<string, any>> = ChangeBase<Document> & Partial<ChangeDetails<Document>> & ((DocumentIdentity & {
     action: "upsert";
     document: Document;
 }) | (DocumentIdentity & NoDocument & {
@@ -130,7 +142,7 @@ export type NoIdentity = NoDocument & {
 /**
  * A change that comes from the client, and therefore has all details.
  */
-export type DeliveredChange<Document = Record<string, unknown>> = Change<Document> & ChangeDetails<Document>;
+export type DeliveredChange<Document = Record<string, any>> = Change<Document> & ChangeDetails<Document>;
 import type { JsMsg } from "@nats-io/jetstream";
 import type { DamagedPayloadError } from "./errors.mjs";
 import type { NoDocumentError } from "./errors.mjs";

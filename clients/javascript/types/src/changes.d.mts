@@ -8,14 +8,14 @@
  * the changes before that message. With `yieldUnreadable`, such a message becomes a change with the
  * action `unreadable` instead.
  *
- * @template [Document=Record<string, unknown>] The type of the documents, which isn't validated.
+ * @template [Document=Record<string, any>] The type of the documents, which isn't validated.
  * @param {NatsConnection} connection
  * @param {string} stream
  * @param {string} collection
  * @param {StartOptions & PartitionOptions & RequestOptions & {yieldUnreadable?: boolean}} [options]
  * @returns {AsyncGenerator<{changes: DeliveredChange<Document>[], position: string}, void>}
  */
-export function followChanges<Document = Record<string, unknown>>(connection: NatsConnection, stream: string, collection: string, options?: StartOptions & PartitionOptions & RequestOptions & {
+export function followChanges<Document = Record<string, any>>(connection: NatsConnection, stream: string, collection: string, options?: StartOptions & PartitionOptions & RequestOptions & {
     yieldUnreadable?: boolean;
 }): AsyncGenerator<{
     changes: DeliveredChange<Document>[];

@@ -5,13 +5,13 @@
  * message without its document are `unreadable`, with an `error` and the fields that are known.
  * Throws PermissionDeniedError. Waits while NATS is unavailable.
  *
- * @template [Document=Record<string, unknown>]
+ * @template [Document=Record<string, any>]
  * @param {NatsConnection} connection
  * @param {JsMsg} message
  * @param {RequestOptions} [options]
  * @returns {Promise<DeliveredChange<Document>>}
  */
-export function decode<Document = Record<string, unknown>>(connection: NatsConnection, message: JsMsg, options?: RequestOptions): Promise<DeliveredChange<Document>>;
+export function decode<Document = Record<string, any>>(connection: NatsConnection, message: JsMsg, options?: RequestOptions): Promise<DeliveredChange<Document>>;
 /**
  * Work like `toChange`, but return an unreadable change instead of throwing.
  *

@@ -4,9 +4,9 @@
  *
  * Throws SyntaxError or TypeError for anything else.
  *
- * @template [Document=Record<string, unknown>]
+ * @template [Document=Record<string, any>]
  * @param {string | object} json
  * @returns {DeliveredChange<Document>}
  */
-export function restoreChange<Document = Record<string, unknown>>(json: string | object): DeliveredChange<Document>;
+export function restoreChange<Document = Record<string, any>>(json: string | object): DeliveredChange<Document>;
 import type { DeliveredChange } from "./change.mjs";

@@ -14,13 +14,13 @@
  * Values are Extended JSON or have the driver's types. Throws TypeError for an unknown operation or
  * a missing id.
  *
- * @template [Document=Record<string, unknown>]
+ * @template [Document=Record<string, any>]
  * @param {string} operation
  * @param {Record<string, any> | null} [document]
  * @param {MakeChangeOptions} [options]
  * @returns {DeliveredChange<Document>}
  */
-export function makeChange<Document = Record<string, unknown>>(operation: string, document?: Record<string, any> | null, options?: MakeChangeOptions): DeliveredChange<Document>;
+export function makeChange<Document = Record<string, any>>(operation: string, document?: Record<string, any> | null, options?: MakeChangeOptions): DeliveredChange<Document>;
 export type MakeChangeOptions = {
     /**
      * By default, the document's `_id`.

@@ -1,7 +1,7 @@
 /**
  * `fromNow`, `startSequence` and `ackWaitMs` only apply when the worker's name is first used.
  *
- * @template [Document=Record<string, unknown>]
+ * @template [Document=Record<string, any>]
  * @typedef {object} WorkOptions
  * @property {AbortSignal} [signal] Makes `work` return once the running handlers have finished.
  * @property {WorkerState} [state] Is kept up to date, for a readiness probe.
@@ -69,7 +69,7 @@ export class Options {
 /**
  * `fromNow`, `startSequence` and `ackWaitMs` only apply when the worker's name is first used.
  */
-export type WorkOptions<Document = Record<string, unknown>> = {
+export type WorkOptions<Document = Record<string, any>> = {
     /**
      * Makes `work` return once the running handlers have finished.
      */

@@ -1,7 +1,7 @@
 /**
  * Run a worker whose handler takes up to `batchSize` changes at a time, in order.
  *
- * @template [Document=Record<string, unknown>]
+ * @template [Document=Record<string, any>]
  * @overload
  * @param {NatsConnection} connection
  * @param {string} stream
@@ -11,11 +11,11 @@
  * @param {WorkOptions<Document> & BatchOptions} options
  * @returns {Promise<void>}
  */
-export function work<Document = Record<string, unknown>>(connection: NatsConnection, stream: string, collection: string | readonly string[], name: string, handler: (changes: DeliveredChange<Document>[], signal: AbortSignal) => unknown, options: WorkOptions<Document> & BatchOptions): Promise<void>;
+export function work<Document = Record<string, any>>(connection: NatsConnection, stream: string, collection: string | readonly string[], name: string, handler: (changes: DeliveredChange<Document>[], signal: AbortSignal) => unknown, options: WorkOptions<Document> & BatchOptions): Promise<void>;
 /**
  * Run a worker whose handler also gets a signal, which is aborted after `timeoutMs`.
  *
- * @template [Document=Record<string, unknown>]
+ * @template [Document=Record<string, any>]
  * @overload
  * @param {NatsConnection} connection
  * @param {string} stream
@@ -25,7 +25,7 @@ export function work<Document = Record<string, unknown>>(connection: NatsConnect
  * @param {WorkOptions<Document> & {timeoutMs: number, batchSize?: undefined}} options
  * @returns {Promise<void>}
  */
-export function work<Document = Record<string, unknown>>(connection: NatsConnection, stream: string, collection: string | readonly string[], name: string, handler: (change: DeliveredChange<Document>, signal: AbortSignal) => unknown, options: WorkOptions<Document> & {
+export function work<Document = Record<string, any>>(connection: NatsConnection, stream: string, collection: string | readonly string[], name: string, handler: (change: DeliveredChange<Document>, signal: AbortSignal) => unknown, options: WorkOptions<Document> & {
     timeoutMs: number;
     batchSize?: undefined;
 }): Promise<void>;
@@ -38,7 +38,7 @@ export function work<Document = Record<string, unknown>>(connection: NatsConnect
  * Throws ChangesLostError and PermissionDeniedError, and other errors for bad options, a name that is
  * taken, a server that is too old or a missing stream. Waits while NATS is unavailable.
  *
- * @template [Document=Record<string, unknown>]
+ * @template [Document=Record<string, any>]
  * @overload
  * @param {NatsConnection} connection
  * @param {string} stream
@@ -48,7 +48,7 @@ export function work<Document = Record<string, unknown>>(connection: NatsConnect
  * @param {WorkOptions<Document> & {batchSize?: undefined}} [options]
  * @returns {Promise<void>}
  */
-export function work<Document = Record<string, unknown>>(connection: NatsConnection, stream: string, collection: string | readonly string[], name: string, handler: (change: DeliveredChange<Document>) => unknown, options?: (WorkOptions<Document> & {
+export function work<Document = Record<string, any>>(connection: NatsConnection, stream: string, collection: string | readonly string[], name: string, handler: (change: DeliveredChange<Document>) => unknown, options?: (WorkOptions<Document> & {
     batchSize?: undefined;
 }) | undefined): Promise<void>;
 import type { NatsConnection } from "../session.mjs";

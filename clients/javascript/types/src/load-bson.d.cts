@@ -1,2 +1,0 @@
-declare function _exports(): any;
-export = _exports;

@@ -1,0 +1,1 @@
+export const requireOptional: (name: "mongodb" | "bson") => any;
