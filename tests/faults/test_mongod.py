@@ -92,3 +92,16 @@ def test_mnc_backs_off_while_mongod_is_overloaded(deploy, start_own_mongod):
         connector.wait_ready()
         writer.wait_for_events(50)
     deployment.finish(writer.events)
+
+
+def test_a_change_stream_that_an_election_interrupts_is_resumed(deploy, start_own_mongod):
+    """MongoDB 9.0 can end it with InterruptedDueToReplStateChange, here without an error label."""
+    deployment = deploy(mongod=start_own_mongod())
+    connector = deployment.start_ready()
+    with deployment.writer(seed=1) as writer:
+        writer.wait_for_events(50)
+        with failing(deployment.client, "getMore", code=11602, errorLabels=[]):
+            connector.wait_for_log("lane.failed")
+        connector.wait_ready()
+        writer.wait_for_events(50)
+    deployment.finish(writer.events)

@@ -47,7 +47,7 @@ def test_only_jetstream_errors_about_message_size_can_cause_a_dead_letter():
         # The server is still removing the files of a deleted stream. A full disk has the same code.
         ([10049], NatsUnavailableError, "the log of nats-server"),
         # The stream has reached its consumer limit, or is offline after a downgrade of nats-server.
-        ([10026], NatsRefusedError, "nats stream edit cs --max-consumers=-1"),
+        ([10026], NatsRefusedError, "nats stream edit cs --max-consumers=N"),
         ([10194], NatsRefusedError, "stream edit cs --no-allow-batch"),
     ],
 )
