@@ -119,6 +119,20 @@ class Tab:
         }).map(it => it.innerText)"""
         return self._do(self._page.locator(selector).evaluate_all(script))
 
+    def answer_next_dialog(self, *, is_accepted):
+        """Answer the next call of `confirm`; return a list that gets its question."""
+        questions = []
+
+        async def answer(dialog):
+            questions.append(dialog.message)
+            await (dialog.accept() if is_accepted else dialog.dismiss())
+
+        async def listen():
+            self._page.once("dialog", answer)
+
+        self._do(listen())
+        return questions
+
     def click(self, name):
         self._do(self._page.get_by_role("button", name=name, exact=True).click())
 

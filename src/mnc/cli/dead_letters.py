@@ -204,7 +204,7 @@ async def _take_snapshots(settings: Settings, queries: Mapping[Namespace, str]) 
         store=lambda requests, it: requests.snapshot(
             it, where=queries[it], max_query_chars=QUERY_CHARS
         ),
-        needs_idle=True,
+        needs_idle=lambda _: True,
     )
     await carry_out(settings, [*queries], request)
 

@@ -38,6 +38,8 @@ _LINE_S: Final = 5.0
 REQUESTED: Final = "requested"
 _NOT_REQUESTED: Final = "not requested"
 
+RATE_HINT: Final = "to change only the rate, repeat the same --where with another --documents-per-s"
+
 collections_argument = click.argument(
     "collections", nargs=-1, required=True, metavar="COLLECTION..."
 )
@@ -82,8 +84,8 @@ class Request:
     """Whether to report how many documents were published, too."""
     republishes: bool = False
     """Whether to name the workers that will receive the request's messages."""
-    needs_idle: bool = False
-    """Whether to reject the request while a snapshot or a rewind is in progress."""
+    needs_idle: Callable[[RequestState], bool] = lambda _: False
+    """Returns whether to reject the request, given that a snapshot or a rewind is in progress."""
     no_checkpoint: Callable[[str, str], CheckpointRefusedError] = unwatched
     """Returns the error for a collection without a checkpoint, given its name and its stream."""
     is_lost_with_checkpoint: bool = True
@@ -213,9 +215,11 @@ async def _check_preconditions(
                 )
             continue
         store = state.store
-        if request.needs_idle and state.is_copying:
+        if state.is_copying and request.needs_idle(state):
             problem = f"{name} has a snapshot or a rewind in progress"
             remedy = "wait until it has ended; `mnc status` shows its progress"
+            if state.partial_snapshot:
+                remedy += f"; {RATE_HINT}"
             rejections.append(CheckpointRefusedError(problem, remedy=remedy))
     if rejections:
         if len(namespaces) > 1:

@@ -60,7 +60,11 @@ def rewind(
         to = max(to, _EPOCH)
     store = partial(MongoRequests.rewind, to=to or ago or timedelta())
     request = Request(
-        store=store, is_done=_is_rewound, done="published again", republishes=True, needs_idle=True
+        store=store,
+        is_done=_is_rewound,
+        done="published again",
+        republishes=True,
+        needs_idle=lambda _: True,
     )
     submit(collections, request, no_wait=no_wait, as_json=as_json)
 

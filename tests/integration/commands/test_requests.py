@@ -8,6 +8,7 @@ import pytest
 from tests.faults.test_checkpoint_writes import OUT_OF_DISK_SPACE
 from tests.support.deployment import TOKENS
 from tests.support.jetstream import change_stream, read_messages
+from tests.support.released import LAST_RELEASE, released_version
 from tests.support.servers import failing
 from tests.support.waiting import wait_until
 
@@ -144,6 +145,42 @@ def test_a_running_snapshot_reports_its_progress_and_its_rate_limit_can_be_lifte
         "state": "published",
         "documents": 0,
     }
+
+
+def _backfill(deployment, rate, *options, where='{"even": true}'):
+    rate = f"--documents-per-s={rate}"
+    return deployment.run("snapshot", "users", "--where", where, rate, *options)
+
+
+@pytest.mark.parametrize("owner", [None, LAST_RELEASE])
+def test_the_same_query_with_another_rate_changes_only_the_rate(deploy, owner):
+    """That holds before and after the snapshot begins, and during a rolling upgrade."""
+    deployment, version = deploy(), released_version(owner) if owner else {}
+    deployment.db["users"].insert_many({"_id": n, "even": n % 2 == 0} for n in range(2000))
+    assert deployment.start_ready(**version).terminate() == 0
+    assert [_backfill(deployment, rate).returncode for rate in (0, 1)] == [0, 0]
+    deployment.start_ready(**version)
+    wait_until(lambda: _stored(deployment), what="the first documents")
+    for refused in (_backfill(deployment, 1), _backfill(deployment, 0, where='{"even": false}')):
+        assert (refused.returncode, "the same --where" in refused.stderr) == (1, True)
+    assert [_backfill(deployment, rate).returncode for rate in (2, 1)] == [0, 0]
+    done = _backfill(deployment, 0, "--wait", where='{ "even":true }')
+    assert "only its rate changes" in done.stderr
+    assert done.stdout == "users: published 1,000 documents\n"
+    assert _names(deployment) == [f"read.{n}" for n in range(0, 2000, 2)]
+
+
+@pytest.mark.short_timers("requests")
+def test_a_request_without_a_query_announces_its_full_snapshot_and_outlasts_a_new_rate(deploy):
+    deployment = deploy()
+    deployment.db["users"].insert_many({"_id": n, "even": n % 2 == 0} for n in range(600))
+    deployment.start_ready()
+    assert _backfill(deployment, 1).returncode == 0
+    wait_until(lambda: _stored(deployment), what="the first documents")
+    done = deployment.run("snapshot", "users", "--documents-per-s", "2")
+    assert (done.stdout, "all documents will follow" in done.stderr) == ("users: requested\n", True)
+    assert _backfill(deployment, 0, "--wait").returncode == 0
+    assert _names(deployment) == [f"read.{n}" for n in (*range(0, 600, 2), *range(600))]
 
 
 @pytest.mark.short_timers("requests")

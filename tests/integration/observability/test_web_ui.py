@@ -3,7 +3,7 @@
 import httpx
 from tests.support.waiting import wait_until
 
-_KEY = "a token for tests"
+_KEY = "a-token-for-tests"
 
 
 def test_the_web_ui_api_lists_events_and_can_pause_and_resume_a_collection(deploy):
@@ -37,3 +37,25 @@ def test_the_web_ui_api_lists_events_and_can_pause_and_resume_a_collection(deplo
                 what=state,
             )
     deployment.finish(1)
+
+
+def test_the_page_asks_before_it_sends_an_outbox_again_and_a_script_is_not_asked(deploy, open_tab):
+    deployment = deploy(collections=["outbox"], MONGO_WATCH_OPERATIONS="insert")
+    connector = deployment.start_ready(HTTP_ADMIN_TOKEN=_KEY)
+    url = f"http://127.0.0.1:{connector.wait_for_log('service.started')[0]['http_port']}"
+    outbox, tab = f"{deployment.database}.outbox", open_tab(f"{url}#{_KEY}")
+    tab.click(f"Actions for {outbox}")
+    questions = tab.answer_next_dialog(is_accepted=False)
+    tab.click("Snapshot")
+    tab.sees("Nothing was requested", within="#actions")
+    assert "sends all of its remaining messages again" in questions[0]
+    assert not connector.log("admin.requested")
+    tab.answer_next_dialog(is_accepted=True)
+    tab.click("Snapshot")
+    connector.wait_for_log("snapshot.completed")
+    with httpx.Client(base_url=url, headers={"Origin": url}, trust_env=False) as script:
+        script.post("/sign-in", json={"token": _KEY})
+        assert (
+            script.post("/actions", json={"action": "snapshot", "collection": outbox}).json() == {}
+        )
+    wait_until(lambda: len(connector.log("snapshot.completed")) == 2, what="the second snapshot")

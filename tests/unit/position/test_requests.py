@@ -96,3 +96,13 @@ def test_a_resumed_snapshot_uses_its_own_query_and_not_the_previous_snapshots():
     marked = _QUIET.begin(Snapshot(token(6), where=UNKNOWN_QUERY, request=7))
     asked = Requests(snapshot=SnapshotRequest(7, where='{"b":2}'))
     assert with_query(marked, previous, asked).backfill.where == '{"b":2}'
+
+
+def test_a_rate_change_applies_only_to_its_snapshot_and_never_begins_one():
+    """The snapshot may end before its owner reads the request."""
+    asked = Requests(snapshot=SnapshotRequest(7, "{}", 50, is_rate_change=True))
+    own, other = (_QUIET.begin(Snapshot(token(5), where="{}", request=it)) for it in (7, 8))
+    changed, answered = carry_out(own, asked)
+    assert (changed.backfill, answered) == (own.backfill._replace(documents_per_s=50), asked)
+    for position in (_QUIET, other):
+        assert carry_out(position, asked) == (position, asked)

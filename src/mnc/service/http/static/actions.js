@@ -16,7 +16,7 @@ export function setUpActions(refresh) {
   });
   byId("sign-in").addEventListener("submit", async (event) => {
     event.preventDefault();
-    const problem = await post("sign-in", { token: byId("token").value });
+    const { problem = "" } = await post("sign-in", { token: byId("token").value });
     showMessage(byId("sign-in"), problem);
     if (problem) return;
     byId("sign-in").close();
@@ -38,7 +38,14 @@ export function setUpActions(refresh) {
     showMessage(byId("actions"), "…");
     // The field has a local time, and the server wants one with a time zone.
     const details = action === "rewind" ? { to: new Date(byId("since").value).toISOString() } : {};
-    const problem = await post("actions", { action, collection: chosen, ...details });
+    const request = { action, collection: chosen, ...details };
+    let { problem, warning } = await post("actions", { ...request, confirmed: false });
+    if (warning) {
+      // A snapshot of an outbox repeats its messages, with new ids.
+      const isConfirmed = confirm(`${warning}.\n\nSend them all again?`);
+      if (!isConfirmed) return showMessage(byId("actions"), "Nothing was requested.");
+      ({ problem } = await post("actions", { ...request, confirmed: true }));
+    }
     if (!problem && (action === "pause" || action === "resume")) pauses.set(chosen, action === "pause");
     const waits = isPaused() && (action === "snapshot" || action === "rewind");
     const begins = waits ? "when the collection is resumed" : "within seconds";
@@ -98,12 +105,13 @@ function showMessage(dialog, text) {
   dialog.querySelector("[role=status]").textContent = text;
 }
 
-// Returns an error message, or an empty string on success.
+// Returns the server's answer, or an error message as `problem`.
 async function post(path, fields) {
   try {
     const answer = await fetch(path, { method: "POST", body: JSON.stringify(fields) });
-    return answer.ok ? "" : (await answer.json()).error;
+    const body = await answer.json();
+    return answer.ok ? body : { problem: body.error };
   } catch {
-    return "This instance is not responding. Try again.";
+    return { problem: "This instance is not responding. Try again." };
   }
 }
