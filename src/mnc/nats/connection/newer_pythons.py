@@ -58,6 +58,7 @@ else:
     trio_asyncio.TrioEventLoop.call_soon = _call_soon
 
 if sys.version_info >= (3, 15):
+    from trio_asyncio._sync import SyncTrioEventLoop  # what `asyncio.run` gets from now on
 
     def _ignoring_context(add: Callable[..., object]) -> Callable[..., object]:
         """Wrap a method that registers a socket's callback, to accept the transport's `context`.
@@ -70,6 +71,6 @@ if sys.version_info >= (3, 15):
 
         return wrapper
 
-    for _name in ("_add_reader", "_add_writer"):
-        _method = getattr(trio_asyncio.TrioEventLoop, _name)
-        setattr(trio_asyncio.TrioEventLoop, _name, _ignoring_context(_method))
+    for _loop in (trio_asyncio.TrioEventLoop, SyncTrioEventLoop):
+        _loop._add_reader = _ignoring_context(_loop._add_reader)  # noqa: SLF001
+        _loop._add_writer = _ignoring_context(_loop._add_writer)  # noqa: SLF001
