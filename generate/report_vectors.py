@@ -19,13 +19,18 @@ _VIEW: Final[Mapping[str, object]] = {
     "pin": "p",
     "own_delivery": 9,
     "own_pin": "p",
-    "held": None,
+    "held": [*range(1, 11)],
     "slow": None,
+    "barrier": "",
 }
 _STAMP: Final = "pin=p at=T deliveries=9"
-_ONE, _OLD = f"1=E unsure=1 {_STAMP}", "1=E unsure=1 pin=p at=S deliveries=5"
-_BLAMED: Final = f"1=E {_STAMP}"
-_SUCCESS: Final = ("succeed", [99])
+_IDLE, _BUSY = f"idle=1 {_STAMP}", f"idle=0 {_STAMP}"
+_ONE, _OLD = f"1=E unsure=1 {_IDLE}", "1=E unsure=1 idle=1 pin=p at=S deliveries=5"
+_OVERTAKEN: Final = f"1=E {_BUSY}"
+
+
+def _succeed(at_s: int, seq: int = 99) -> _Step:
+    return "succeed", [seq], at_s
 
 
 def _fail(seq: int, at_s: int = 0, *, key: str = "", error: str = "E", partition: int = 0) -> _Step:
@@ -37,31 +42,45 @@ def _note(at_s: int, expected: str, **view: object) -> _Step:
 
 
 _SCENARIOS: Final[Mapping[str, Sequence[_Step]]] = {
-    "a brief failure leaves no note": [_fail(1), _note(14, ""), ("succeed", [1]), _note(20, "")],
+    "a brief failure leaves no note": [_fail(1), _note(14, ""), _succeed(14, 1), _note(20, "")],
     "a lasting failure is noted until the change succeeds": [
-        *(_fail(1), _SUCCESS, _fail(1, 7), _SUCCESS, _note(15, _BLAMED)),
-        *(("succeed", [1]), _note(20, "", note=_BLAMED)),
+        *(_fail(1), _succeed(1), _fail(1, 7), _succeed(8), _note(15, _OVERTAKEN)),
+        *(_succeed(16, 1), _note(20, "", note=_OVERTAKEN)),
     ],
     "an unchanged note is renewed after 30 seconds, and at a shutdown": [
         *(_fail(1), _note(15, _ONE), _note(44, _OLD, note=_OLD), _note(45, _ONE, note=_OLD)),
         *(("renew", 0), _note(46, _ONE, note=_OLD)),
     ],
     "an overwritten note is written again": [_fail(1), _note(15, _ONE), _note(20, _ONE)],
-    "a success excuses a change until its next failure": [
-        *(_fail(1), _SUCCESS, _note(20, ""), _fail(1, 21), _note(25, _BLAMED)),
+    "a change that awaits its first retry since a success still counts": [
+        *(_fail(1), _succeed(19), _note(20, f"w1=E {_BUSY}"), _fail(1, 21), _note(25, _OVERTAKEN)),
     ],
-    "blamed changes are no outage": [
-        *(_fail(10), _fail(2), _SUCCESS, _fail(10), _fail(2)),
-        _note(15, f"2=E 10=E {_STAMP}"),
-        *(_fail(5, 15), _note(30, f"2=E 5=E 10=E unsure=5 {_STAMP}")),
+    "a burst of failures between successes changes nothing": [
+        *(_fail(1), _succeed(9), _fail(1, 9), _fail(2, 10), _fail(3, 10)),
+        *(_note(15, _OVERTAKEN), _succeed(16), _note(20, _OVERTAKEN)),
     ],
-    "the end of an outage also excuses blamed changes": [
-        *(_fail(1), _SUCCESS, _fail(1), _fail(2, 9), _fail(3, partition=1)),
-        *(_note(15, f"1=E all_fail=1 {_STAMP}"), _SUCCESS, _note(30, "")),
+    "overtaken changes are no outage": [
+        *(_fail(10), _fail(2), _succeed(0), _fail(10), _fail(2)),
+        _note(15, f"2=E 10=E {_IDLE}"),
+        *(_fail(5, 15), _note(30, f"2=E 5=E 10=E unsure=5 {_IDLE}")),
+    ],
+    "after an outage, every change awaits its retry": [
+        *(_fail(1), _succeed(0), _fail(1), _fail(2, 9), _fail(3, partition=1)),
+        *(_note(15, f"1=E all_fail=1 {_IDLE}"), _succeed(20), _note(30, f"w1=E w2=E {_BUSY}")),
     ],
     "a failure right after a skip suggests an outage, unless the document is the same": [
-        *(_fail(1), _fail(2, key="1"), _note(15, f"2=E unsure=2 {_STAMP}", floor_seq=1)),
-        *(_fail(3), _note(20, f"3=E all_fail=1 {_STAMP}", floor_seq=2)),
+        *(_fail(1), _fail(2, key="1"), _note(15, f"2=E unsure=2 {_IDLE}", floor_seq=1)),
+        *(_fail(3), _note(20, f"3=E all_fail=1 {_IDLE}", floor_seq=2)),
+    ],
+    "a successor keeps the count": [
+        _note(0, _OLD, note=_OLD, held=None),
+        *(("inherit", 0, [1, 2, 3], f"1=A w2=B 4=C {_IDLE}"), _note(1, f"w1=A w2=B {_IDLE}")),
+        *(("inherit", 0, [3], "1=A more=9"), _succeed(1), _fail(1, 2)),
+        _note(5, f"w1=E w2=B w3=unknown {_BUSY}"),
+    ],
+    "a barrier is noted while it waits for a failing change of any partition": [
+        *(_fail(1, partition=1), _note(5, "", barrier="drop")),
+        _note(15, f"barrier=drop {_STAMP}", barrier="drop"),
     ],
     "a change that another replica has handled is forgotten": [
         *(_fail(1), _note(15, "", partition=1, held=[]), _note(15, _ONE, held=[1])),
@@ -72,9 +91,12 @@ _SCENARIOS: Final[Mapping[str, Sequence[_Step]]] = {
         _note(15, _OLD, note=_OLD, own_delivery=5, own_pin="q"),
         _note(15, "", own_delivery=5, pin="", own_pin=""),
         _note(15, _ONE, own_delivery=5),
-        _note(15, "1=E unsure=1 pin= at=T deliveries=9", pin="", own_pin=""),
+        _note(15, "1=E unsure=1 idle=1 pin= at=T deliveries=9", pin="", own_pin=""),
     ],
-    "a change that ends the worker is noted at once": [_fail(1), ("end_with", 1), _note(0, _ONE)],
+    "a change that ends the worker is noted at once": [
+        *(_succeed(0), _fail(1), ("end_with", 1, ""), _note(0, f"1=E unsure=1 {_BUSY}")),
+        *(("end_with", 1, "*F"), _note(0, f"1=E unsure=1 on_give_up=F {_BUSY}")),
+    ],
     "given-up changes are added once": [
         *(_fail(1), ("give_up", 0, 1), _note(15, "", own_delivery=5, own_pin="")),
         _note(20, "given_up=8", note="given_up=7", own_delivery=5, own_pin="", unacknowledged=0),
@@ -82,12 +104,14 @@ _SCENARIOS: Final[Mapping[str, Sequence[_Step]]] = {
     ],
     "a slow call names no failing change": [_note(40, f"slow=3 batch=21 {_STAMP}", slow=[3, 21])],
     "an error's type is one short word": [
-        *(_fail(1, error="*a.B =é" + "c" * 50), _note(15, f"1=a.B{'c' * 37} unsure=1 {_STAMP}")),
-        *(_fail(1, error=""), _note(20, f"1=Error unsure=1 {_STAMP}")),
+        *(_fail(1, error="*a.B =é" + "c" * 50), _note(15, f"1=a.B{'c' * 37} unsure=1 {_IDLE}")),
+        *(_fail(1, error=""), _note(20, f"1=Error unsure=1 {_IDLE}")),
     ],
     "the list is bounded": [
         *map(_fail, range(1, 53)),
-        _note(15, "".join(f"{it}=E " for it in range(1, 51)) + f"more=2 all_fail=1 {_STAMP}"),
+        _note(
+            15, "".join(f"{it}=E " for it in range(1, 51)) + f"more=2 all_fail=1 {_IDLE}", held=None
+        ),
     ],
 }
 

@@ -25,6 +25,7 @@ type attempts struct {
 	standbys  *standbys
 	active    []*call // the oldest first
 	endedAt   time.Time
+	skips     skips
 	failedSeq int64 // the last change that has failed here, and therefore doesn't kill the process
 }
 
@@ -129,8 +130,8 @@ func (a *attempts) try(c *call, changes []Change) (err error) {
 		})
 	}
 	if err == nil {
-		a.policy.succeed(c, a.windows, len(a.scheduler.running))
-		a.report.succeed(seqsOf(c.batch))
+		a.policy.succeed(c, a.windows)
+		a.report.succeed(seqsOf(c.batch), time.Now())
 		o.State.failures.Store(0)
 		return nil
 	}
@@ -138,7 +139,6 @@ func (a *attempts) try(c *call, changes []Change) (err error) {
 	a.policy.fail(c, now)
 	if first.retryAt.After(now) {
 		step = "retries"
-		time.AfterFunc(first.retryAt.Sub(now), a.scheduleAlarm.ring)
 	}
 	if len(c.batch) > 1 {
 		warnf("the worker %s %s a failed batch of %d: %v", o.Name, step, len(c.batch), err)
@@ -231,22 +231,41 @@ func (a *attempts) giveUp(e *entry, change Change, err error) {
 		e.state = entryDone
 		return
 	}
-	a.report.endWith(e.seq)
+	giveUpError := ""
+	if a.options.OnGiveUp != nil {
+		giveUpError = errorType(err)
+	}
+	a.report.endWith(e.seq, giveUpError)
 	e.retryAt, a.window.mode = time.Now().Add(a.policy.backoff(e.attempts())), windowDraining
 	a.fail(err)
 }
 
-// dropSkipped drops the stuck changes that the consumer no longer has.
+// dropSkipped drops the stuck changes that the consumer no longer has, and those to be skipped.
 func (a *attempts) dropSkipped(state *consumerState) {
 	gone := filtered(a.window.entries, func(e *entry) bool { return state.hasPassed(e) && a.isStuck(e) })
 	for _, e := range gone {
-		warnf("message %d of the worker %s was skipped by an operator or removed from the stream (%s)",
-			e.seq, a.options.Name, e.describe())
+		a.warnOfSkip(e)
 	}
 	if len(gone) > 0 { // each check needs a consumer, and a purge can remove a whole window
 		a.window.remove(gone...)
 		a.losses.checkReturned(gone[0].message)
 	}
+	a.skips = readSkips(state)
+	for _, e := range a.window.entries {
+		a.skipIfListed(e)
+	}
+}
+
+func (a *attempts) skipIfListed(e *entry) {
+	if e.isWaiting() && a.skips.has(e.message) {
+		e.state = entryDone
+		a.warnOfSkip(e)
+	}
+}
+
+func (a *attempts) warnOfSkip(e *entry) {
+	warnf("message %d of the worker %s was skipped by an operator or removed from the stream (%s)",
+		e.seq, a.options.Name, e.describe())
 }
 
 func (a *attempts) isStuck(e *entry) bool {

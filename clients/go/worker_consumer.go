@@ -43,7 +43,7 @@ type consumerState struct {
 	undelivered                  int64
 	unacknowledged, waitingPulls int
 	pin                          string // the id of the pinned replica's pulls; empty if no replica is pinned
-	serverTime                   string
+	serverTime, created          string
 }
 
 func (s *consumerState) UnmarshalJSON(data []byte) error {
@@ -54,7 +54,7 @@ func (s *consumerState) UnmarshalJSON(data []byte) error {
 		consumerSeq: int64(info.Delivered.Consumer), deliveredSeq: int64(info.Delivered.Stream),
 		acknowledgedSeq: int64(info.AckFloor.Stream), undelivered: int64(info.NumPending),
 		unacknowledged: info.NumAckPending, waitingPulls: info.NumWaiting,
-		serverTime: info.TimeStamp.Format(time.RFC3339Nano),
+		serverTime: info.TimeStamp.Format(time.RFC3339Nano), created: info.Created.Format(time.RFC3339Nano),
 	}
 	if len(info.PriorityGroups) > 0 {
 		s.pin = info.PriorityGroups[0].PinnedClientID

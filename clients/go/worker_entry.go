@@ -16,6 +16,14 @@ const (
 	entryDone
 )
 
+type role string
+
+const (
+	roleNew   role = "new"   // the change is untried
+	rolePart  role = "part"  // it has failed, and may be part of a batch
+	roleRetry role = "retry" // it must be retried alone
+)
+
 type suspicion string
 
 const (
@@ -63,8 +71,18 @@ func (e *entry) addTo(keys map[string]bool) {
 // attempts says how often the change may have been tried. A crash may have been another change's.
 func (e *entry) attempts() int { return e.failures + e.crashes }
 
-// hasFailed says whether the change has failed, alone or in a batch that was split.
-func (e *entry) hasFailed() bool { return e.failures > 0 || e.splitSize > 0 }
+func (e *entry) role() role {
+	switch {
+	case e.failures > 0 && e.batchLimit() == 1:
+		return roleRetry
+	case e.failures > 0 || e.splitSize > 0 || e.batchRetries > 0:
+		return rolePart
+	}
+	return roleNew
+}
+
+// isRetriedWhole says whether the change's batch has failed, and hasn't been split.
+func (e *entry) isRetriedWhole() bool { return e.batchRetries > 0 && e.splitSize == 0 }
 
 func (e *entry) isSuspected() bool { return e.suspicion != unsuspected }
 func (e *entry) isWaiting() bool   { return e.state == entryWaiting }

@@ -1,9 +1,10 @@
 // Carries each change's attempts from one replica to the next, in the consumer's metadata. No I/O.
 //
 // JetStream only counts deliveries, which a deploy raises just as a crash does. So a replica that
-// returns messages leaves a note, such as "7-950:2 12=3": two deliveries of the messages 7 to 950 have
-// ended in a handover, and message 12 has failed three times. Both numbers only grow, so the highest
-// applies. A delivery that the note doesn't explain has ended in a crash.
+// returns messages leaves a note, such as "7-950:2 12=3+4": two deliveries of the messages 7 to 950
+// have ended in a handover, and message 12 has failed three times and has four seconds of backoff
+// left. The counts only grow, so the highest applies. A delivery that the note doesn't explain has
+// ended in a crash.
 //
 // A change that kills the process shares its crashes with the whole window. So a suspect runs alone,
 // while a second note names it. A replica that finds that note knows the culprit.
@@ -13,14 +14,16 @@ package mnc
 import (
 	"fmt"
 	"maps"
+	"math"
 	"slices"
 	"strings"
+	"time"
 )
 
 const (
 	handoverNote, suspectNote        = "mnc.handover", "mnc.suspect"
 	maxNotedRanges, maxNotedFailures = 50, 1000
-	rangeFormat, failuresFormat      = "%d-%d:%d", "%d=%d"
+	rangeFormat, failuresFormat      = "%d-%d:%d", "%d=%d+%d"
 )
 
 type handoverRange struct {
@@ -28,15 +31,17 @@ type handoverRange struct {
 	handovers         int
 }
 
-func parseHandoverNote(metadata map[string]string) (ranges []handoverRange, failures map[int64]int) {
-	failures = map[int64]int{}
+type notedFailures struct{ times, waitSeconds int }
+
+func parseHandoverNote(metadata map[string]string) (ranges []handoverRange, failures map[int64]notedFailures) {
+	failures = map[int64]notedFailures{}
 	for field := range strings.FieldsSeq(metadata[handoverNote]) {
 		var seq, lastSeq int64
-		var count int
+		var count, waitSeconds int
 		if _, err := fmt.Sscanf(field, rangeFormat, &seq, &lastSeq, &count); err == nil {
 			ranges = append(ranges, handoverRange{seq, lastSeq, count})
-		} else if _, err := fmt.Sscanf(field, failuresFormat, &seq, &count); err == nil {
-			failures[seq] = count
+		} else if found, _ := fmt.Sscanf(field, failuresFormat, &seq, &count, &waitSeconds); found >= 2 {
+			failures[seq] = notedFailures{count, waitSeconds}
 		}
 	}
 	return ranges, failures
@@ -56,16 +61,21 @@ func inherit(w *window, metadata map[string]string) {
 			}
 		}
 		if unexplained := max(e.earlierDeliveries-handovers, 0); w.isPinned {
-			e.crashes, e.failures = unexplained, failures[e.seq]
+			e.crashes, e.failures = unexplained, failures[e.seq].times
 		} else { // without a window, each failure is a redelivery, and leaves no note
-			e.crashes, e.failures = 0, failures[e.seq]+unexplained
+			e.crashes, e.failures = 0, failures[e.seq].times+unexplained
 		}
-		e.splitSize = min(e.failures, 1)
+		e.splitSize, e.retryAt = min(e.failures, 1), time.Time{}
+		if wait := time.Duration(failures[e.seq].waitSeconds) * time.Second; wait > 0 && w.isPinned {
+			e.retryAt = e.receivedAt.Add(wait)
+		}
+		w.mayHaveFailures = w.mayHaveFailures || e.failures > 0
 	}
 }
 
 // toHandoverNote returns the note for returning these entries, with what still applies of the previous one.
-func toHandoverNote(entries []*entry, metadata map[string]string, acknowledgedSeq int64) string {
+// At a shutdown, now is never: that ends every backoff, because a deploy may bring the fix.
+func toHandoverNote(entries []*entry, metadata map[string]string, acknowledgedSeq int64, now time.Time) string {
 	earlier, failures := parseHandoverNote(metadata)
 	var ranges []handoverRange
 	for _, e := range slices.SortedFunc(slices.Values(entries), inStreamOrder) {
@@ -75,7 +85,9 @@ func toHandoverNote(entries []*entry, metadata map[string]string, acknowledgedSe
 		} else {
 			ranges = append(ranges, handoverRange{e.seq, e.seq, handovers})
 		}
-		failures[e.seq] = max(failures[e.seq], e.failures)
+		if e.failures >= max(failures[e.seq].times, 1) {
+			failures[e.seq] = notedFailures{e.failures, int(math.Ceil(max(e.retryAt.Sub(now), 0).Seconds()))}
+		}
 	}
 	var spans, counts []string
 	for _, r := range append(ranges, earlier...) {
@@ -84,8 +96,8 @@ func toHandoverNote(entries []*entry, metadata map[string]string, acknowledgedSe
 		}
 	}
 	for _, seq := range slices.Sorted(maps.Keys(failures)) {
-		if failures[seq] > 0 && seq > acknowledgedSeq && len(counts) < maxNotedFailures {
-			counts = append(counts, fmt.Sprintf(failuresFormat, seq, failures[seq]))
+		if f := failures[seq]; seq > acknowledgedSeq && len(counts) < maxNotedFailures {
+			counts = append(counts, strings.TrimSuffix(fmt.Sprintf(failuresFormat, seq, f.times, f.waitSeconds), "+0"))
 		}
 	}
 	return strings.Join(append(spans, counts...), " ")

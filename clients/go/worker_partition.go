@@ -279,6 +279,7 @@ func (p *partition) receive(e *entry) {
 	}
 	// Dated under the mutex, so that every later progress report includes the entry.
 	e.receivedAt, p.lastDelivery = time.Now(), e.message
+	p.attempts.skipIfListed(e)
 	w.receive(e)
 	if p.standbys.haveTurn() && w.isPinned { // a late delivery must not end the rest
 		w.mode = windowDraining
@@ -354,7 +355,7 @@ func (p *partition) confirm(reading *consumerReading) []int64 {
 		inherit(w, state.config.Metadata)
 	}
 	if wasCollecting && w.mode == windowComplete {
-		p.policy.takeOver(w, p.syncedAt)
+		p.inheritReport(state)
 		p.attempts.findSuspects(state)
 	}
 	p.attempts.dropSkipped(state)
@@ -523,7 +524,11 @@ func (p *partition) noteHandover() {
 		_, err := p.consumer.note(ctx, a, handoverNote, func(state *consumerState) string {
 			p.mu.Lock()
 			defer p.mu.Unlock()
-			return toHandoverNote(p.window.entries, state.config.Metadata, state.acknowledgedSeq)
+			now := time.Now()
+			if p.isStopping() {
+				now = never
+			}
+			return toHandoverNote(p.window.entries, state.config.Metadata, state.acknowledgedSeq, now)
 		})
 		return err
 	})

@@ -1,13 +1,12 @@
-// Decides what follows a failed call of the handler. No I/O.
+// Decides what follows a failed call of the handler, without guessing whose fault it was. No I/O.
 //
-//  1. A change that fails alone has used an attempt. It is retried after a backoff, or given up at
+//  1. A change that fails alone has used an attempt. It is retried after its backoff, or given up at
 //     MaxAttempts.
-//  2. A failed batch is halved.
-//  3. Three failed calls in a row open the circuit breaker. The replica then works on its oldest
-//     change as a serial worker would, and probes with other documents. Any success closes it.
-//  4. If that success shows that the destination was at fault, the failed changes are due at once and
-//     their batches are joined again. Failed batches are then retried for a while before any split.
-//  5. A replica at which nothing succeeds leaves the changes to one that is waiting.
+//  2. After three failed calls in a row, nothing succeeds: whatever has failed is repeated one call
+//     at a time, with a growing pause. Each success then allows one more such call at once.
+//  3. A failed batch is halved. But if a failed call succeeds unchanged, halving wasn't needed: the
+//     batches are joined again, and are retried whole for a while before the next split.
+//  4. A replica at which nothing succeeds leaves the changes to one that is waiting.
 
 package mnc
 
@@ -23,20 +22,15 @@ const (
 	minRest        = 4 * time.Second
 	maxRest        = 64 * time.Second
 	maxDoublings   = 6
-	failuresToOpen = 3
+	failuresToPace = 3
 	// Their pauses add up to four times RetryDelay.
 	maxBatchRetries = 7
+	// Under a rate limit, one valid change may fail this many times more than another.
+	failuresByChance = 2
 	// A change that fails everywhere changes replicas this rarely, as each handover takes seconds.
 	failuresPerTurn = 5
-	unlimited       = math.MaxInt
-)
-
-type callRole string
-
-const (
-	roleRegular callRole = "regular" // while the circuit breaker is closed
-	roleOldest  callRole = "oldest"
-	roleProbe   callRole = "probe"
+	// A burst of failures causes no handover unless it lasts this many times RetryDelay.
+	delaysPerTurn = 4
 )
 
 // call is one attempt at a change or a batch.
@@ -44,23 +38,16 @@ type call struct {
 	window      *window
 	batch       []*entry
 	beganAt     time.Time
-	role        callRole
+	role        role     // the role that its first change had at the start
 	isAtBarrier bool     // whether it waits for other partitions, and therefore takes up none of the concurrency
 	warnings    []string // what has been logged about its slowness
 }
 
-type probes struct {
-	failed int
-	nextAt time.Time
-}
-
 // streak is what has failed since the last success.
 type streak struct {
-	beganAt, oldestFailedAt time.Time
-	isOpen                  bool
-	calls, attempts         int
-	allProbes               probes
-	untriedProbes           probes // these have their own backoff, so that known bad changes never delay a new one
+	beganAt                     time.Time
+	calls, attempts, pacedCalls int
+	pausedAt                    time.Time // when the pause before the next paced call began, or never
 }
 
 // policy is what one replica concludes from the calls of all its partitions.
@@ -68,13 +55,13 @@ type policy struct {
 	retryDelay  time.Duration
 	maxAttempts int
 
-	maxCalls                     int     // after an outage, each success allows one more concurrent call
+	maxRepeats                   int64   // how many calls may run at once for changes that have failed
 	streak                       *streak // nil after a success
 	hasSucceeded, retriesBatches bool
 }
 
 func newPolicy(retryDelay time.Duration, maxAttempts int) *policy {
-	return &policy{retryDelay: retryDelay, maxAttempts: cmp.Or(maxAttempts, unlimited), maxCalls: unlimited}
+	return &policy{retryDelay: retryDelay, maxAttempts: cmp.Or(maxAttempts, math.MaxInt), maxRepeats: 1}
 }
 
 func (p *policy) backoff(failures int) time.Duration {
@@ -83,37 +70,30 @@ func (p *policy) backoff(failures int) time.Duration {
 
 // pause starts lower and grows more slowly than the backoff, to find the end of a rate limit.
 func (p *policy) pause(failures int) time.Duration {
-	return time.Duration(float64(p.retryDelay) * min(math.Pow(1.5, float64(failures-1))/8, 1<<maxDoublings))
+	if failures == 0 {
+		return 0
+	}
+	return time.Duration(float64(p.retryDelay) * math.Pow(1.5, float64(min(failures-1, 16))) / 8)
 }
 
-// succeed closes the breaker. running counts the replica's calls, including this one.
-func (p *policy) succeed(c *call, windows []*window, running int) {
-	ended, first := p.streak, c.batch[0]
-	if p.isOpen() {
-		p.maxCalls = running
-	}
-	if p.maxCalls < unlimited {
-		p.maxCalls++
-	}
+func (p *policy) succeed(c *call, windows []*window) {
 	p.streak, p.hasSucceeded = nil, true
+	p.maxRepeats++
 	for _, e := range c.batch {
 		e.state = entryDone
 	}
-	switch {
-	case ended != nil && ended.untriedProbes.failed > 1: // unrelated documents have failed too
-		p.excuse(windows, unlimited)
-	case first.failures > 0 && first.batchLimit() < first.maxBatch: // it was isolated in vain
-		p.excuse(windows, first.failures)
+	if first := c.batch[0]; first.isRetriedWhole() || (c.role == roleRetry && first.maxBatch > 1) {
+		p.joinBatches(windows, first.failures+failuresByChance)
 	}
 }
 
-// excuse blames the destination, except for changes that have more than maxFailures.
-func (p *policy) excuse(windows []*window, maxFailures int) {
+// joinBatches leaves out what keeps failing, which would take other changes with it.
+func (p *policy) joinBatches(windows []*window, maxFailures int) {
 	p.retriesBatches = true
 	for _, w := range windows {
 		for _, e := range w.entries {
-			if e.failures <= maxFailures {
-				e.retryAt, e.splitSize, e.batchRetries = time.Time{}, 0, 0
+			if e.failures <= maxFailures && e.batchRetries < maxBatchRetries {
+				e.splitSize = 0
 			}
 		}
 	}
@@ -121,34 +101,21 @@ func (p *policy) excuse(windows []*window, maxFailures int) {
 
 // fail counts a failure. For a single change, ask mayBeBroken and givesUp next.
 func (p *policy) fail(c *call, now time.Time) {
-	if p.streak == nil {
-		p.streak = &streak{beganAt: c.beganAt, oldestFailedAt: now}
-	}
+	p.streak = cmp.Or(p.streak, &streak{beganAt: c.beganAt, pausedAt: never})
 	s, e := p.streak, c.batch[0]
-	s.calls++
-	// Without a window, JetStream's redeliveries already make each partition a serial worker.
-	s.isOpen = s.isOpen || (s.calls >= failuresToOpen && c.window.isPinned)
+	if s.calls++; s.calls == failuresToPace {
+		p.maxRepeats, s.pausedAt = 1, now
+	} else if c.role != roleNew && !c.beganAt.Before(s.pausedAt) {
+		s.pacedCalls, s.pausedAt = s.pacedCalls+1, now
+	}
+	c.window.mayHaveFailures = true
 	if len(c.batch) > 1 {
 		p.failBatch(c.batch, now)
 		return
 	}
-	switch c.role {
-	case roleOldest:
-		s.oldestFailedAt = now
-	case roleProbe:
-		p.failProbe(&s.allProbes, now)
-		if !e.hasFailed() {
-			p.failProbe(&s.untriedProbes, now)
-		}
-	}
 	s.attempts++
 	e.failures++
 	e.state, e.splitSize, e.retryAt = entryFailed, 1, now.Add(p.backoff(e.failures))
-}
-
-func (p *policy) failProbe(series *probes, now time.Time) {
-	series.failed++
-	series.nextAt = now.Add(p.pause(series.failed))
 }
 
 func (p *policy) failBatch(batch []*entry, now time.Time) {
@@ -172,10 +139,10 @@ func (p *policy) mayBeBroken(e *entry, now time.Time) bool {
 	if p.streak == nil {
 		return false
 	}
-	isSerious := e.failures >= p.maxAttempts || now.Sub(p.streak.beganAt) >= p.retryDelay
+	isSerious := e.failures >= p.maxAttempts || now.Sub(p.streak.beganAt) >= delaysPerTurn*p.retryDelay
 	isPersistent := p.streak.attempts > failuresPerTurn // not just a few invalid documents
-	endsTurn := isPersistent && e.failures%failuresPerTurn == 1
-	return !p.hasSucceeded || (isSerious && endsTurn)
+	endsTurn := e.failures == 1 || p.streak.attempts%failuresPerTurn == 1
+	return !p.hasSucceeded || (isSerious && isPersistent && endsTurn)
 }
 
 // rest says how long to leave the changes to the others: as long as nothing has succeeded.
@@ -193,52 +160,46 @@ func (p *policy) givesUp(e *entry, isLeaving bool) bool {
 	return e.failures >= p.maxAttempts && !isSpared
 }
 
-func (p *policy) isOpen() bool { return p.streak != nil && p.streak.isOpen }
-
-// takeOver stays cautious if another replica's changes have failed: its outage may continue.
-func (p *policy) takeOver(w *window, now time.Time) {
-	if w.isPinned && slices.ContainsFunc(w.entries, func(e *entry) bool { return e.failures > 0 }) {
-		p.streak = cmp.Or(p.streak, &streak{beganAt: now})
-		p.streak.isOpen = true
-	}
+// isPacing says whether nothing succeeds. If MaxAttempts is 1, there is no retry for which a pause
+// could save a change.
+func (p *policy) isPacing() bool {
+	return p.streak != nil && p.streak.calls >= failuresToPace && p.maxAttempts > 1
 }
 
-// nextTrial returns the change that the open breaker lets through next, and from when on. heads are the
-// changes that order allows, the oldest first. The time is never if a running call has to end first.
-func (p *policy) nextTrial(heads []*entry, running []*call, now time.Time) (*entry, time.Time) {
-	trials := filtered(running, func(c *call) bool { return c.role != roleRegular })
-	oldest, oldestAt := heads[0], heads[0].retryAt
-	if len(trials) > 0 {
-		oldestAt = never
+// dueAt says when a failed change may be repeated.
+//
+// The pause grows to the change's own backoff, so an outage uses up attempts about as quickly as in a
+// serial worker, and the change with the fewest failures is due first.
+func (p *policy) dueAt(e *entry) time.Time {
+	if !p.isPacing() {
+		return e.retryAt
 	}
-	if oldest.failures == 0 || oldest.batchLimit() > 1 {
-		return oldest, oldestAt
-	}
-	oldestAt = latest(oldestAt, p.streak.oldestFailedAt.Add(p.backoff(oldest.failures)))
-	probe := p.chooseProbe(heads[1:])
-	if probe == nil || !oldestAt.After(now) {
-		return oldest, oldestAt
-	}
-	series := p.streak.untriedProbes
-	if probe.hasFailed() {
-		series = p.streak.allProbes
-	}
-	// The first new change doesn't wait for a bad one that takes long to fail.
-	isUntried := func(c *call) bool { return !c.batch[0].hasFailed() }
-	isFirst := !probe.hasFailed() && series.failed == 0 && !slices.ContainsFunc(trials, isUntried)
-	if probeAt := latest(series.nextAt, probe.retryAt); (isFirst || len(trials) == 0) && probeAt.Before(oldestAt) {
-		return probe, probeAt
-	}
-	return oldest, oldestAt
+	return latest(e.retryAt, p.streak.pausedAt.Add(min(p.pause(p.streak.pacedCalls), p.backoff(e.failures))))
 }
 
-// chooseProbe returns a change with the fewest failures, or nil if none has an attempt to spare.
-func (p *policy) chooseProbe(candidates []*entry) (probe *entry) {
-	// The newest change is the least likely to belong to the same run of invalid documents.
-	for _, e := range slices.Backward(candidates) {
-		if e.failures+1 < p.maxAttempts && (probe == nil || e.failures < probe.failures) {
-			probe = e
+// nextRepeat chooses among the failed changes that order allows, which come oldest first.
+func (p *policy) nextRepeat(failed []*entry, now time.Time) *entry {
+	retries := filtered(failed, func(e *entry) bool { return e.role() == roleRetry })
+	parts := filtered(failed, func(e *entry) bool { return e.role() == rolePart })
+	if !p.isPacing() {
+		if len(retries) > 0 {
+			retries = []*entry{soonest(retries, p.dueAt)}
 		}
+		return soonest(append(retries, parts...), func(e *entry) time.Time { return latest(e.retryAt, now) })
 	}
-	return probe
+	// The newest change is the least likely to belong to the same run of invalid documents.
+	if !p.retriesBatches {
+		slices.Reverse(parts)
+	}
+	parts = parts[:min(len(parts), 1)]
+	slices.SortStableFunc(retries, func(a, b *entry) int { return a.failures - b.failures })
+	if p.streak.pacedCalls%2 == 1 {
+		return soonest(append(retries, parts...), p.dueAt)
+	}
+	return soonest(append(parts, retries...), p.dueAt)
+}
+
+// soonest returns the first of the entries with the earliest time.
+func soonest(entries []*entry, timeOf func(*entry) time.Time) *entry {
+	return slices.MinFunc(entries, func(a, b *entry) int { return timeOf(a).Compare(timeOf(b)) })
 }

@@ -1,12 +1,12 @@
 // Decides what a replica reports to operators, in the note mnc.report. Pure.
 //
-// A consumer's counters don't say which change of a window fails, or whether the change is to blame.
-// `mnc workers skip` trusts this note, so it follows three rules:
+// A consumer's counters don't say which changes of a window fail. The note states three facts, and
+// leaves it to the operator whether the changes or their destination are at fault:
 //
-//  1. A change is failing once it has failed alone for 15 seconds, or has ended the worker.
-//  2. Another call's success excuses a change, because an outage may have ended. If the change then
-//     fails again, it is blamed, and only the end of an outage excuses it.
-//  3. All calls fail if two documents that aren't blamed have failed since the last success.
+//  1. A change is failing from 15 seconds after it has first failed alone, until it is settled.
+//  2. It is overtaken if another call has succeeded between two of its failures.
+//  3. The replica is idle if no call has succeeded for 15 seconds. All calls fail if two documents
+//     that aren't overtaken have also failed since the last success.
 
 package mnc
 
@@ -35,6 +35,7 @@ const (
 
 var (
 	notInTypeName = regexp.MustCompile(`[^\w.]`)
+	notedFailure  = regexp.MustCompile(`\bw?(\d+)=(\S+)`)
 	notedGivenUp  = regexp.MustCompile(`given_up=(\d{1,15})`)
 )
 
@@ -46,25 +47,29 @@ type reportView struct {
 	ownDelivery                   int64            // the number of the last delivery to this replica
 	held                          map[int64]*entry // the unacknowledged messages; nil unless this replica has them all
 	slow                          []int64          // the first message and the size of the oldest call that has outlasted report.slow
+	barrier                       string           // the operation of the oldest change that no other may pass; empty if there is none
 }
 
 type failedChange struct {
-	partition int
-	dueAt     time.Time
-	successes int64 // the replica's successes before the change's latest failure
-	errorType string
-	isBlamed  bool
+	partition   int
+	dueAt       time.Time
+	successes   int64 // the replica's successes before the change's latest failure; the maximum if that was elsewhere
+	errorType   string
+	isOvertaken bool
 }
 
 // report is what one replica knows about the calls of all its partitions.
 type report struct {
 	interval, slow, limit time.Duration
 
-	failures   map[int64]*failedChange
-	successes  int64
-	failedKeys map[string]bool
-	givenUp    map[int]int64 // by partition, since its last note
-	writtenAt  map[int]time.Time
+	failures    map[int64]*failedChange
+	successes   int64
+	idleFrom    time.Time
+	hasEnded    bool
+	giveUpError string
+	failedKeys  map[string]bool
+	givenUp     map[int]int64 // by partition, since its last note
+	writtenAt   map[int]time.Time
 }
 
 // newReport takes as limit how long a change may wait for its batch and for its call.
@@ -76,30 +81,52 @@ func newReport(ackWait, limit time.Duration) *report {
 	}
 }
 
-func (r *report) allFail() bool { return len(r.failedKeys) > 1 }
+func (r *report) lasting() time.Duration { return 3 * r.interval }
 
-func (r *report) succeed(seqs []int64) {
+func (r *report) allFail(now time.Time) bool {
+	return len(r.failedKeys) > 1 && (r.hasEnded || !now.Before(r.idleFrom))
+}
+
+func toWord(name string) string {
+	name = notInTypeName.ReplaceAllString(name, "")
+	return name[:min(len(name), maxTypeLength)]
+}
+
+func (r *report) succeed(seqs []int64, now time.Time) {
 	for _, seq := range seqs {
 		delete(r.failures, seq)
 	}
-	if r.allFail() {
+	if r.allFail(now) {
 		for _, f := range r.failures {
-			f.isBlamed = false
+			f.isOvertaken = false // that was before the outage
 		}
 	}
-	r.successes++
+	r.successes, r.idleFrom = r.successes+1, now.Add(r.lasting())
 	clear(r.failedKeys)
 }
 
 // fail counts the failure of a change that has run alone.
 func (r *report) fail(partition int, seq int64, key, errorType string, now time.Time) {
-	f := cmp.Or(r.failures[seq], &failedChange{partition: partition, dueAt: now.Add(3 * r.interval), successes: r.successes})
+	f := cmp.Or(r.failures[seq], &failedChange{partition: partition, dueAt: now.Add(r.lasting()), successes: r.successes})
 	r.failures[seq] = f
-	f.isBlamed = f.isBlamed || f.successes < r.successes
-	name := notInTypeName.ReplaceAllString(errorType, "")
-	f.successes, f.errorType = r.successes, cmp.Or(name[:min(len(name), maxTypeLength)], "Error")
-	if !f.isBlamed && !r.allFail() {
+	f.isOvertaken = f.isOvertaken || f.successes < r.successes
+	f.successes, f.errorType = r.successes, cmp.Or(toWord(errorType), "Error")
+	if !f.isOvertaken && len(r.failedKeys) < 2 {
 		r.failedKeys[key] = true
+	}
+}
+
+// inherit keeps counting the changes that the previous replica has reported.
+func (r *report) inherit(partition int, failedSeqs []int64, note string) {
+	listed := map[string]string{}
+	for _, match := range notedFailure.FindAllStringSubmatch(note, -1) {
+		listed[match[1]] = match[2]
+	}
+	for _, seq := range failedSeqs {
+		name := listed[strconv.FormatInt(seq, 10)]
+		if r.failures[seq] == nil && (name != "" || strings.Contains(note, " more=")) {
+			r.failures[seq] = &failedChange{partition: partition, successes: math.MaxInt64, errorType: cmp.Or(name, "unknown")}
+		}
 	}
 }
 
@@ -108,8 +135,9 @@ func (r *report) giveUp(partition int, seq int64) {
 	r.givenUp[partition]++
 }
 
-// endWith reports a failed change at once, because it ends the worker.
-func (r *report) endWith(seq int64) {
+// endWith reports at once a change that ends the worker, and the type of OnGiveUp's error.
+func (r *report) endWith(seq int64, giveUpError string) {
+	r.hasEnded, r.giveUpError = true, toWord(giveUpError)
 	if f := r.failures[seq]; f != nil {
 		f.dueAt = time.Time{}
 	}
@@ -150,6 +178,9 @@ func (r *report) compose(v reportView, now time.Time) string {
 	}
 	trouble := r.trouble(v, now)
 	if len(trouble) == 0 {
+		if isTakingOver := v.pin != "" && v.unacknowledged > 0 && v.held == nil; isTakingOver && r.givenUp[v.partition] == 0 {
+			return v.note
+		}
 		return strings.Join(words, " ")
 	}
 	text := strings.Join(append(words, trouble...), " ") + " pin=" + v.pin + " at="
@@ -166,28 +197,46 @@ func (r *report) forgetSettled(v reportView) {
 }
 
 func (r *report) trouble(v reportView, now time.Time) (words []string) {
-	var unsureSeq int64
-	for _, seq := range slices.Sorted(maps.Keys(r.failures)) {
-		f := r.failures[seq]
-		if f.partition == v.partition && !f.dueAt.After(now) && (f.isBlamed || f.successes == r.successes) {
-			words = append(words, fmt.Sprintf("%d=%s", seq, f.errorType))
-			if !f.isBlamed {
-				unsureSeq = seq
-			}
-		}
-	}
-	if more := len(words) - maxListed; more > 0 {
-		words = append(words[:maxListed], fmt.Sprintf("more=%d", more))
-	}
-	if len(words) > 0 && r.allFail() {
-		words = append(words, "all_fail=1")
-	} else if unsureSeq > 0 {
-		words = append(words, fmt.Sprintf("unsure=%d", unsureSeq))
+	due := filtered(slices.Sorted(maps.Keys(r.failures)), func(seq int64) bool { return !r.failures[seq].dueAt.After(now) })
+	if own := filtered(due, func(seq int64) bool { return r.failures[seq].partition == v.partition }); len(own) > 0 {
+		words = r.failing(own, now)
 	}
 	if v.slow != nil {
 		words = append(words, fmt.Sprintf("slow=%d batch=%d", v.slow[0], v.slow[1]))
 	}
+	if v.barrier != "" && (len(due) > 0 || v.slow != nil) {
+		words = append(words, "barrier="+toWord(v.barrier))
+	}
 	return words
+}
+
+func (r *report) failing(seqs []int64, now time.Time) (words []string) {
+	var unsureSeq int64
+	isIdle := !now.Before(r.idleFrom)
+	for _, seq := range seqs[:min(len(seqs), maxListed)] {
+		f, prefix := r.failures[seq], "w"
+		if f.isOvertaken {
+			prefix = ""
+		} else if f.successes == r.successes && (isIdle || r.hasEnded) {
+			prefix, unsureSeq = "", seq
+		}
+		words = append(words, fmt.Sprintf("%s%d=%s", prefix, seq, f.errorType))
+	}
+	if more := len(seqs) - maxListed; more > 0 {
+		words = append(words, fmt.Sprintf("more=%d", more))
+	}
+	if r.allFail(now) {
+		words = append(words, "all_fail=1")
+	} else if unsureSeq > 0 {
+		words = append(words, fmt.Sprintf("unsure=%d", unsureSeq))
+	}
+	if r.giveUpError != "" {
+		words = append(words, "on_give_up="+r.giveUpError)
+	}
+	if isIdle {
+		return append(words, "idle=1")
+	}
+	return append(words, "idle=0")
 }
 
 // errorType names the type of an error, without the wrappers of fmt.Errorf.

@@ -42,8 +42,11 @@ func replayReportStep(t *testing.T, r *report, step []byte) {
 	)
 	switch decode[[]any](t, step)[0] {
 	case "succeed":
-		unpack(step, &name, &seqs)
-		r.succeed(seqs)
+		unpack(step, &name, &seqs, &at)
+		r.succeed(seqs, at.time())
+	case "inherit":
+		unpack(step, &name, &partition, &seqs, &text)
+		r.inherit(partition, seqs, text)
 	case "fail":
 		unpack(step, &name, &partition, &seq, &key, &text, &at)
 		r.fail(partition, seq, key, text, at.time())
@@ -51,8 +54,8 @@ func replayReportStep(t *testing.T, r *report, step []byte) {
 		unpack(step, &name, &partition, &seq)
 		r.giveUp(partition, seq)
 	case "end_with":
-		unpack(step, &name, &seq)
-		r.endWith(seq)
+		unpack(step, &name, &seq, &text)
+		r.endWith(seq, text)
 	case "renew":
 		unpack(step, &name, &partition)
 		r.renew(partition)
@@ -61,7 +64,7 @@ func replayReportStep(t *testing.T, r *report, step []byte) {
 		var v reportView
 		unpack(step, &name, &fields, &at, &text)
 		unpack(fields, &v.partition, &v.note, &v.serverTime, &v.deliveries, &v.floorSeq, &v.unacknowledged,
-			&v.pin, &v.ownDelivery, &v.ownPin, &seqs, &v.slow)
+			&v.pin, &v.ownDelivery, &v.ownPin, &seqs, &v.slow, &v.barrier)
 		if seqs != nil {
 			v.held = map[int64]*entry{}
 		}

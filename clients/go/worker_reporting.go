@@ -20,6 +20,12 @@ func (r *replica) keepReporting() {
 	}
 }
 
+// inheritReport examines a window that has just become complete.
+func (p *partition) inheritReport(state *consumerState) {
+	failed := filtered(p.window.entries, func(e *entry) bool { return e.failures > 0 })
+	p.report.inherit(p.attempts.number, seqsOf(failed), state.config.Metadata[reportNote])
+}
+
 // leaveReport writes the partition's last note, at a shutdown.
 func (p *partition) leaveReport(ctx context.Context, a *api, state *consumerState) {
 	p.report.renew(p.attempts.number)
@@ -49,6 +55,9 @@ func (p *partition) view(state *consumerState) reportView {
 	}
 	if slow := filtered(p.attempts.slowCalls(p.report.slow), func(c *call) bool { return !c.isAtBarrier }); len(slow) > 0 {
 		v.slow = []int64{slow[0].batch[0].seq, int64(len(slow[0].batch))}
+	}
+	if barriers := filtered(p.window.entries, func(e *entry) bool { return e.key == "" }); len(barriers) > 0 {
+		v.barrier = barriers[0].change.Operation
 	}
 	return v
 }

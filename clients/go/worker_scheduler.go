@@ -1,4 +1,8 @@
 // Chooses the next calls of the handler, within one replica's concurrency. No I/O.
+//
+// Changes that haven't failed alone go first, the oldest first. Retries get one call ahead of them, so
+// that they don't starve, and at most half of the concurrency, so that slow failures leave room for
+// the next new change. Without a pin, JetStream times the retries, so each delivery starts at once.
 
 package mnc
 
@@ -14,27 +18,33 @@ type scheduler struct {
 	batchWait, ackWait time.Duration
 
 	running []*call
-	wakeAt  time.Time // when a batch or a trial that start has held back is due, or never
+	wakeAt  time.Time // when a batch or a retry that start has held back is due, or never
 }
 
-// start returns as many new calls as the order and the policy allow, the oldest first.
-func (s *scheduler) start(windows []*window, now time.Time) []*call {
+// beginFunc starts a batch, and says whether another may follow.
+type beginFunc func(w *window, batch []*entry) bool
+
+// start returns as many new calls as the order and the policy allow.
+func (s *scheduler) start(windows []*window, now time.Time) (started []*call) {
 	s.wakeAt = never
 	windows = filtered(windows, func(w *window) bool { return !w.isEmpty() && w.mayStart(now) })
-	calls := filtered(s.running, func(c *call) bool { return !c.isAtBarrier })
-	if len(windows) == 0 || len(calls) >= s.concurrency {
+	free := s.concurrency - len(filtered(s.running, func(c *call) bool { return !c.isAtBarrier }))
+	runsAlone := func(c *call) bool { return c.batch[0].isSuspected() }
+	if len(windows) == 0 || free <= 0 || slices.ContainsFunc(s.recent(now), runsAlone) {
 		return nil
 	}
-	// A call that has lasted this long neither kills the process nor tests the destination.
-	recent := filtered(calls, func(c *call) bool { return now.Sub(c.beganAt) < s.ackWait })
-	if slices.ContainsFunc(recent, func(c *call) bool { return c.batch[0].isSuspected() }) {
-		return nil
-	}
-	if s.policy.isOpen() {
-		return s.startTrial(windows, recent, now)
-	}
-	free := min(s.concurrency-len(calls), s.policy.maxCalls-len(recent))
-	return s.startRegular(windows, recent, free, now)
+	s.choose(windows, now, func(w *window, batch []*entry) bool {
+		c := &call{window: w, batch: batch, beganAt: now, role: batch[0].role(), isAtBarrier: batch[0].isShared}
+		if runsAlone(c) && len(s.recent(now)) > 0 {
+			return false
+		}
+		for _, e := range batch {
+			e.state = entryRunning
+		}
+		s.running, started = append(s.running, c), append(started, c)
+		return !runsAlone(c) && len(started) < free
+	})
+	return started
 }
 
 func (s *scheduler) end(c *call) {
@@ -46,82 +56,96 @@ func (s *scheduler) end(c *call) {
 	}
 }
 
-func (s *scheduler) startRegular(windows []*window, recent []*call, free int, now time.Time) (started []*call) {
-	ready := make([][]*entry, len(windows))
-	for index, w := range windows {
-		ready[index] = s.nextBatch(w, now)
-	}
-	for range free {
-		index := indexOfOldest(ready)
-		if index < 0 {
-			break
-		}
-		runsAlone := ready[index][0].isSuspected()
-		if runsAlone && len(recent)+len(started) > 0 {
-			break
-		}
-		started = append(started, s.begin(windows[index], ready[index], now, roleRegular))
-		if runsAlone || len(started) == free {
-			break
-		}
-		ready[index] = s.nextBatch(windows[index], now)
-	}
-	return started
+// recent leaves out a call that has outlasted ackWait, which neither kills the process nor tests anything.
+func (s *scheduler) recent(now time.Time) []*call {
+	return filtered(s.running, func(c *call) bool { return now.Sub(c.beganAt) < s.ackWait && !c.isAtBarrier })
 }
 
-// indexOfOldest returns -1 if all batches are empty.
-func indexOfOldest(batches [][]*entry) int {
-	oldest := -1
-	for index, batch := range batches {
-		if len(batch) > 0 && (oldest < 0 || batch[0].seq < batches[oldest][0].seq) {
-			oldest = index
-		}
-	}
-	return oldest
+func (s *scheduler) mayRepeat(now time.Time) bool {
+	repeats := filtered(s.recent(now), func(c *call) bool { return c.role != roleNew })
+	return int64(len(repeats)) < s.policy.maxRepeats
 }
 
-func (s *scheduler) startTrial(windows []*window, recent []*call, now time.Time) []*call {
-	var heads []*entry
+func (s *scheduler) isDue(at, now time.Time) bool {
+	if at.After(now) {
+		s.wakeAt = earliest(s.wakeAt, at)
+	}
+	return !at.After(now)
+}
+
+func (s *scheduler) choose(windows []*window, now time.Time, begin beginFunc) {
+	var failed []*entry
 	for _, w := range windows {
-		heads = append(heads, w.heads()...)
+		failed = append(failed, w.failedHeads()...)
 	}
-	if len(heads) == 0 {
-		return nil
+	if !s.repeat(windows, failed, 1, now, begin) {
+		return
 	}
-	slices.SortStableFunc(heads, inStreamOrder)
-	e, dueAt := s.policy.nextTrial(heads, recent, now)
-	if dueAt.After(now) {
-		s.wakeAt = dueAt
-		return nil
+	// Under a rate limit, new changes wait to share a call with a batch that is retried.
+	mustWait := s.policy.isPacing() && slices.ContainsFunc(failed, (*entry).isRetriedWhole)
+	if mustWait || s.attemptFirst(windows, now, begin) {
+		s.repeat(windows, failed, (s.concurrency+1)/2, now, begin)
 	}
-	owner := windows[slices.IndexFunc(windows, func(w *window) bool { return w.bySeq[e.seq] == e })]
-	batch, role := []*entry{e}, roleProbe
-	if e == heads[0] {
-		batch, role = s.nextBatch(owner, now), roleOldest
+}
+
+// attemptFirst begins what hasn't failed alone, and says whether there is room for more.
+func (s *scheduler) attemptFirst(windows []*window, now time.Time, begin beginFunc) bool {
+	for {
+		var owner *window
+		var oldest []*entry
+		windows = filtered(windows, func(w *window) bool {
+			batch := s.nextBatch(w, now)
+			if len(batch) > 0 && (owner == nil || batch[0].seq < oldest[0].seq) {
+				owner, oldest = w, batch
+			}
+			return len(batch) > 0
+		})
+		if owner == nil {
+			return true
+		}
+		if !begin(owner, oldest) {
+			return false
+		}
 	}
-	if len(batch) == 0 || (e.isSuspected() && len(recent) > 0) {
-		return nil
-	}
-	s.wakeAt = now // the first probe may run beside this call
-	return []*call{s.begin(owner, batch, now, role)}
 }
 
 func (s *scheduler) nextBatch(w *window, now time.Time) []*entry {
-	batch := w.nextBatch(now)
-	if w.isPinned && len(batch) > 0 && len(batch) < batch[0].batchLimit() {
-		if dueAt := batch[0].receivedAt.Add(s.batchWait); dueAt.After(now) {
-			s.wakeAt = earliest(s.wakeAt, dueAt)
-			return nil
-		}
+	if !w.isPinned {
+		return w.nextBatch(now, 0, roleNew, rolePart, roleRetry)
+	}
+	roles := []role{roleNew}
+	if w.mayHaveFailures && !s.policy.isPacing() && s.mayRepeat(now) {
+		roles = append(roles, rolePart)
+	}
+	batch := w.nextBatch(now, 0, roles...)
+	isFilling := len(batch) > 0 && len(batch) < batch[0].batchLimit()
+	if isFilling && !s.isDue(batch[0].receivedAt.Add(s.batchWait), now) {
+		return nil
 	}
 	return batch
 }
 
-func (s *scheduler) begin(w *window, batch []*entry, now time.Time, role callRole) *call {
-	for _, e := range batch {
-		e.state = entryRunning
+// repeat begins what has failed and is due, until limit retries are running. It says whether there is
+// room for more.
+func (s *scheduler) repeat(windows []*window, failed []*entry, limit int, now time.Time, begin beginFunc) bool {
+	isRetry := func(c *call) bool { return c.role == roleRetry }
+	for {
+		failed = filtered(failed, (*entry).isWaiting)
+		if len(failed) == 0 || len(filtered(s.running, isRetry)) >= limit || !s.mayRepeat(now) {
+			return true
+		}
+		e := s.policy.nextRepeat(failed, now)
+		if !s.isDue(s.policy.dueAt(e), now) {
+			return true
+		}
+		owner := windows[slices.IndexFunc(windows, func(w *window) bool { return w.bySeq[e.seq] == e })]
+		batch := []*entry{e}
+		// While nothing succeeds, a single change is likelier to succeed than half of a batch.
+		if isAlone := e.role() == roleRetry || (s.policy.isPacing() && e.splitSize > 0); !isAlone {
+			batch = owner.nextBatch(now, e.seq, roleNew, rolePart)
+		}
+		if !begin(owner, batch) {
+			return false
+		}
 	}
-	c := &call{window: w, batch: batch, beganAt: now, role: role, isAtBarrier: batch[0].isShared}
-	s.running = append(s.running, c)
-	return c
 }

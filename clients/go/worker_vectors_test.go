@@ -108,7 +108,7 @@ func (r *workerCore) step(name string, argument []byte) any {
 		return r.start()
 	case "succeed":
 		c := r.calls[decode[int](r.t, argument)]
-		r.policy.succeed(c, []*window{w}, len(r.scheduler.running))
+		r.policy.succeed(c, []*window{w})
 		r.scheduler.end(c)
 	case "fail":
 		return r.fail(argument)
@@ -128,8 +128,13 @@ func (r *workerCore) step(name string, argument []byte) any {
 		consumer := decode[struct {
 			Metadata map[string]string
 			Floor    int64
+			Stops    bool
 		}](r.t, argument)
-		return toHandoverNote(w.clear(), consumer.Metadata, consumer.Floor)
+		now := r.now
+		if consumer.Stops {
+			now = never
+		}
+		return toHandoverNote(w.clear(), consumer.Metadata, consumer.Floor, now)
 	default:
 		r.t.Fatalf("the step %s is unknown", name)
 	}
@@ -168,7 +173,6 @@ func (r *workerCore) confirm(argument []byte) any {
 		inherit(w, read.Metadata)
 	}
 	if wasCollecting && w.mode == windowComplete {
-		r.policy.takeOver(w, r.now)
 		markSuspects(w, read.Metadata, r.MaxAttempts, r.Concurrency*r.BatchSize)
 	}
 	return map[string]any{"lacks": lacks, "disowned": seqsOf(disowned), "recalled": append([]int64{}, recalled...)}

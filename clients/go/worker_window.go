@@ -66,6 +66,8 @@ type window struct {
 	bySeq     map[int64]*entry
 	sizeBytes int
 	mode      windowMode
+	// Spares a healthy worker the search for failed changes.
+	mayHaveFailures bool
 
 	isPinned  bool   // whether the consumer may deliver several messages at once, to its pinned replica
 	pin       string // the id for the next pull
@@ -328,11 +330,15 @@ func (w *window) continueReclaiming(r *consumerReading) []int64 {
 	return nil
 }
 
-// heads returns the waiting changes that no earlier change holds up, regardless of any backoff.
-func (w *window) heads() (heads []*entry) {
+// failedHeads returns the failed changes that wait for nothing but their backoff; none without a pin.
+func (w *window) failedHeads() (heads []*entry) {
+	if !w.mayHaveFailures || !w.isPinned {
+		return nil
+	}
+	w.mayHaveFailures = slices.ContainsFunc(w.entries, func(e *entry) bool { return e.role() != roleNew })
 	seen := map[string]bool{}
 	for index, e := range w.entries {
-		if e.isWaiting() && !e.isAmong(seen) && (e.key != "" || index == 0) {
+		if e.isWaiting() && e.role() != roleNew && !e.isAmong(seen) && (e.key != "" || index == 0) {
 			heads = append(heads, e)
 		}
 		if e.key == "" || !w.isKeyed {
@@ -343,11 +349,12 @@ func (w *window) heads() (heads []*entry) {
 	return heads
 }
 
-// nextBatch returns the oldest changes that one call of the handler may take, if mayStart.
-func (w *window) nextBatch(now time.Time) (batch []*entry) {
+// nextBatch returns the oldest changes with these roles that one call may take, if mayStart.
+func (w *window) nextBatch(now time.Time, fromSeq int64, roles ...role) (batch []*entry) {
 	blocked, limit := map[string]bool{}, len(w.entries)
 	for index, e := range w.entries {
-		switch isReady := e.isWaiting() && !e.retryAt.After(now); {
+		isDue := e.isWaiting() && !e.retryAt.After(now)
+		switch isReady := isDue && e.seq >= fromSeq && slices.Contains(roles, e.role()); {
 		case e.key == "" && isReady && index == 0:
 			return []*entry{e}
 		case e.key == "":

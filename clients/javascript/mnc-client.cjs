@@ -2437,8 +2437,8 @@ var Options = class {
         `\`${name}\` is ${(0, import_node_util3.inspect)(value)}: use a whole number of at least ${least}`
       );
     }
-    const lowest = Math.min(this.maxAttempts, this.startSequence, this.timeoutMs, this.batchWaitMs);
-    if (!(this.ackWaitMs >= 1e3 && this.retryDelayMs > 0 && lowest >= 0)) {
+    const lowest2 = Math.min(this.maxAttempts, this.startSequence, this.timeoutMs, this.batchWaitMs);
+    if (!(this.ackWaitMs >= 1e3 && this.retryDelayMs > 0 && lowest2 >= 0)) {
       throw new RangeError(
         "`ackWaitMs` must be at least 1000, `retryDelayMs` positive, and no number negative"
       );
@@ -2490,6 +2490,7 @@ var ConsumerState = class {
     this.waitingPulls = info.num_waiting;
     this.pin = info.priority_groups?.[0]?.pinned_client_id ?? "";
     this.serverTime = info.ts ?? "";
+    this.created = info.created;
   }
 };
 var Consumer2 = class {
@@ -3234,9 +3235,14 @@ var Entry = class {
   get attempts() {
     return this.failures + this.crashes;
   }
-  /** Whether the change has failed, alone or in a batch that was split. */
-  get hasFailed() {
-    return this.failures > 0 || this.splitSize > 0;
+  /** @returns {Role} */
+  get role() {
+    if (this.failures && this.batchLimit === 1) return "retry";
+    return this.failures || this.splitSize || this.batchRetries ? "part" : "new";
+  }
+  /** Whether the change's batch has failed, and hasn't been split. */
+  get isRetriedWhole() {
+    return this.batchRetries > 0 && !this.splitSize;
   }
   /** The largest batch that may contain the change. */
   get batchLimit() {
@@ -3393,7 +3399,9 @@ function parse(metadata) {
   const find = (pattern) => Array.from(text.matchAll(pattern), (match) => match.slice(1).map(Number));
   return {
     ranges: find(/(\d+)-(\d+):(\d+)/g).map(([first, last, count]) => ({ first, last, count })),
-    failures: new Map(find(/(\d+)=(\d+)/g).map(([seq, count]) => [seq, count]))
+    failures: new Map(
+      find(/(\d+)=(\d+)\+?(\d*)/g).map(([seq, times, waitS]) => [seq, { times, waitS }])
+    )
   };
 }
 function inherit(window, metadata) {
@@ -3404,11 +3412,14 @@ function inherit(window, metadata) {
     const handovers = Math.max(0, ...matching.map((it) => it.count));
     const unexplained = Math.max(entry.earlierDeliveries - handovers, 0);
     entry.crashes = window.isPinned ? unexplained : 0;
-    entry.failures = (failures.get(seq) ?? 0) + unexplained - entry.crashes;
+    const { times = 0, waitS = 0 } = failures.get(seq) ?? {};
+    entry.failures = times + unexplained - entry.crashes;
     entry.splitSize = entry.failures ? 1 : 0;
+    entry.retryAtMs = waitS && window.isPinned ? entry.receivedAtMs + 1e3 * waitS : 0;
+    window.mayHaveFailures ||= entry.failures > 0;
   }
 }
-function toNote(entries, metadata, acknowledgedSeq) {
+function toNote(entries, metadata, acknowledgedSeq, nowMs) {
   const { ranges: earlier, failures } = parse(metadata);
   const ranges = [];
   for (const entry of inStreamOrder(entries)) {
@@ -3417,10 +3428,13 @@ function toNote(entries, metadata, acknowledgedSeq) {
     const range = ranges.at(-1);
     if (range?.count === count) range.last = seq;
     else ranges.push({ first: seq, last: seq, count });
-    failures.set(seq, Math.max(entry.failures, failures.get(seq) ?? 0));
+    if (entry.failures >= (failures.get(seq)?.times ?? 1)) {
+      const waitS = Math.ceil(Math.max(entry.retryAtMs - nowMs, 0) / 1e3);
+      failures.set(seq, { times: entry.failures, waitS });
+    }
   }
   const spans = [...ranges, ...earlier].filter((it) => it.last > acknowledgedSeq).map(({ first, last, count }) => `${first}-${last}:${count}`);
-  const counts = [...failures].filter(([seq, count]) => count && seq > acknowledgedSeq).sort(([a], [b]) => a - b).map(([seq, count]) => `${seq}=${count}`);
+  const counts = [...failures].filter(([seq]) => seq > acknowledgedSeq).sort(([a], [b]) => a - b).map(([seq, { times, waitS }]) => `${seq}=${times}${waitS ? `+${waitS}` : ""}`);
   return [...spans.slice(0, MAX_RANGES), ...counts.slice(0, MAX_FAILURES)].join(" ");
 }
 var toSuspectNote = ({ seq, message }) => `${seq} ${message.timestampNanos}`;
@@ -3444,10 +3458,14 @@ var REPORT_NOTE = "mnc.report";
 var RENEW_MS = 3e4;
 var MIN_LIMIT_MS = 3e4;
 var [MAX_LISTED, MAX_TYPE_LENGTH] = [50, 40];
+var toWord = (name) => name.replace(/[^\w.]/g, "").slice(0, MAX_TYPE_LENGTH);
 var Report = class {
   /** @type {Map<number, Failure>} */
   #failures = /* @__PURE__ */ new Map();
   #successes = 0;
+  #idleFromMs = -Infinity;
+  #hasEnded = false;
+  #giveUpError = "";
   /** @type {Set<string>} */
   #failedKeys = /* @__PURE__ */ new Set();
   /** @type {Map<number, number>} By partition, since its last note. */
@@ -3455,22 +3473,31 @@ var Report = class {
   /** @type {Map<number, number>} */
   #writtenAtMs = /* @__PURE__ */ new Map();
   #limitS;
+  #lastingMs;
   /**
    * @param {number} ackWaitMs
    * @param {number} limitMs How long a change may wait for its batch and for its call.
    */
   constructor(ackWaitMs, limitMs) {
     this.intervalMs = Math.min(ackWaitMs, RENEW_MS) / 6;
+    this.#lastingMs = 3 * this.intervalMs;
     this.slowMs = Math.max(ackWaitMs, limitMs);
     this.#limitS = limitMs > MIN_LIMIT_MS && limitMs < Infinity ? Math.ceil(limitMs / 1e3) : 0;
   }
-  get #allFail() {
-    return this.#failedKeys.size > 1;
+  /** @param {number} nowMs */
+  #allFail(nowMs) {
+    return this.#failedKeys.size > 1 && (this.#hasEnded || nowMs >= this.#idleFromMs);
   }
-  /** @param {number[]} seqs */
-  succeed(seqs) {
+  /**
+   * @param {number[]} seqs
+   * @param {number} nowMs
+   */
+  succeed(seqs, nowMs) {
     for (const seq of seqs) this.#failures.delete(seq);
-    if (this.#allFail) for (const failure of this.#failures.values()) failure.isBlamed = false;
+    if (this.#allFail(nowMs)) {
+      for (const it of this.#failures.values()) it.isOvertaken = false;
+    }
+    this.#idleFromMs = nowMs + this.#lastingMs;
     this.#successes++;
     this.#failedKeys.clear();
   }
@@ -3485,15 +3512,32 @@ var Report = class {
    */
   fail(partition, seq, key, errorType2, nowMs) {
     const [earlier, successes] = [this.#failures.get(seq), this.#successes];
-    const isBlamed = !!earlier && (earlier.isBlamed || earlier.successes < successes);
+    const isOvertaken = !!earlier && (earlier.isOvertaken || earlier.successes < successes);
     this.#failures.set(seq, {
       partition,
-      dueAtMs: earlier?.dueAtMs ?? nowMs + 3 * this.intervalMs,
+      dueAtMs: earlier?.dueAtMs ?? nowMs + this.#lastingMs,
       successes,
-      errorType: errorType2.replace(/[^\w.]/g, "").slice(0, MAX_TYPE_LENGTH) || "Error",
-      isBlamed
+      errorType: toWord(errorType2) || "Error",
+      isOvertaken
     });
-    if (!isBlamed && !this.#allFail) this.#failedKeys.add(key);
+    if (!isOvertaken && this.#failedKeys.size < 2) this.#failedKeys.add(key);
+  }
+  /**
+   * Keep counting the changes that the previous replica has reported.
+   *
+   * @param {number} partition
+   * @param {number[]} failedSeqs
+   * @param {string} note
+   */
+  inherit(partition, failedSeqs, note) {
+    const words = [...note.matchAll(/\bw?(\d+)=(\S+)/g)];
+    const listed = new Map(words.map(([, seq, type]) => [Number(seq), type]));
+    const inherited = { partition, dueAtMs: -Infinity, successes: Infinity, isOvertaken: false };
+    for (const seq of failedSeqs) {
+      if (!this.#failures.has(seq) && (listed.has(seq) || note.includes(" more="))) {
+        this.#failures.set(seq, { ...inherited, errorType: listed.get(seq) ?? "unknown" });
+      }
+    }
   }
   /**
    * @param {number} partition
@@ -3507,8 +3551,11 @@ var Report = class {
    * Report a failed change at once, because it ends the worker.
    *
    * @param {number} seq
+   * @param {string} giveUpError The type of what `onGiveUp` has thrown, or "".
    */
-  endWith(seq) {
+  endWith(seq, giveUpError) {
+    this.#hasEnded = true;
+    this.#giveUpError = toWord(giveUpError);
     const failure = this.#failures.get(seq);
     if (failure) failure.dueAtMs = -Infinity;
   }
@@ -3554,7 +3601,10 @@ var Report = class {
     const words = this.#limitS ? [`limit=${this.#limitS}`] : [];
     if (givenUp) words.push(`given_up=${givenUp}`);
     const trouble = this.#trouble(view, nowMs);
-    if (!trouble.length) return words.join(" ");
+    if (!trouble.length) {
+      const isTakingOver = view.pin && view.unacknowledged && !view.held;
+      return isTakingOver && !this.#givenUp.has(view.partition) ? view.note : words.join(" ");
+    }
     const text = [...words, ...trouble, `pin=${view.pin}`, "at="].join(" ");
     const isRecent = nowMs < (this.#writtenAtMs.get(view.partition) ?? -Infinity) + RENEW_MS;
     if (isRecent && view.note.startsWith(text)) return view.note;
@@ -3571,15 +3621,32 @@ var Report = class {
    * @param {View} view
    * @param {number} nowMs
    */
-  #trouble({ partition, slow }, nowMs) {
-    const failing = [...this.#failures].filter(([, it]) => it.partition === partition && it.dueAtMs <= nowMs).filter(([, it]) => it.isBlamed || it.successes === this.#successes).sort(([a], [b]) => a - b);
-    const words = failing.slice(0, MAX_LISTED).map(([seq, it]) => `${seq}=${it.errorType}`);
-    if (failing.length > MAX_LISTED) words.push(`more=${failing.length - MAX_LISTED}`);
-    const unsure = failing.filter(([, it]) => !it.isBlamed).at(-1);
-    if (failing.length && this.#allFail) words.push("all_fail=1");
-    else if (unsure) words.push(`unsure=${unsure[0]}`);
+  #trouble({ partition, slow, barrier }, nowMs) {
+    const due = [...this.#failures].filter(([, it]) => it.dueAtMs <= nowMs);
+    const own = due.filter(([, it]) => it.partition === partition).sort(([a], [b]) => a - b);
+    const words = own.length ? this.#failing(own, nowMs) : [];
     if (slow) words.push(`slow=${slow[0]} batch=${slow[1]}`);
+    if (barrier && (due.length || slow)) words.push(`barrier=${toWord(barrier)}`);
     return words;
+  }
+  /**
+   * @param {[number, Failure][]} failing
+   * @param {number} nowMs
+   */
+  #failing(failing, nowMs) {
+    const isIdle = nowMs >= this.#idleFromMs;
+    const words = [];
+    let unsureSeq = 0;
+    for (const [seq, it] of failing.slice(0, MAX_LISTED)) {
+      const isCurrent = it.successes === this.#successes && (isIdle || this.#hasEnded);
+      words.push(`${it.isOvertaken || isCurrent ? "" : "w"}${seq}=${it.errorType}`);
+      if (isCurrent && !it.isOvertaken) unsureSeq = seq;
+    }
+    if (failing.length > MAX_LISTED) words.push(`more=${failing.length - MAX_LISTED}`);
+    if (this.#allFail(nowMs)) words.push("all_fail=1");
+    else if (unsureSeq) words.push(`unsure=${unsureSeq}`);
+    if (this.#giveUpError) words.push(`on_give_up=${this.#giveUpError}`);
+    return [...words, `idle=${Number(isIdle)}`];
   }
 };
 function errorType(error) {
@@ -3592,6 +3659,13 @@ function errorType(error) {
   return String(system ?? (error instanceof DOMException ? error.name : error.constructor.name));
 }
 
+// src/worker/skips.mjs
+function readSkips(state) {
+  const [created, untilS, ...listed] = (state.metadata["mnc.skip"] ?? "").split(" ");
+  const seqs = new Set(created === state.created ? listed.map(Number) : []);
+  return (it) => seqs.has(it.seq) && toMs(it.timestampNanos) < 1e3 * Number(untilS);
+}
+
 // src/worker/standbys.mjs
 var import_promises5 = require("node:timers/promises");
 
@@ -3599,25 +3673,26 @@ var import_promises5 = require("node:timers/promises");
 var MIN_REST_MS = 4e3;
 var MAX_REST_MS = 64e3;
 var MAX_DOUBLINGS = 6;
-var FAILURES_TO_OPEN = 3;
+var FAILURES_TO_PACE = 3;
 var MAX_BATCH_RETRIES = 7;
+var FAILURES_BY_CHANCE = 2;
 var FAILURES_PER_TURN = 5;
+var DELAYS_PER_TURN = 4;
 var Streak = class {
-  isOpen = false;
   calls = 0;
   attempts = 0;
-  allProbes = { failed: 0, nextAtMs: -Infinity };
-  /** These have their own backoff, so that known bad changes never delay a new one. */
-  untriedProbes = { failed: 0, nextAtMs: -Infinity };
+  pacedCalls = 0;
+  /** When the pause before the next paced call began. */
+  pausedAtMs = Infinity;
   /** @param {number} beganAtMs */
-  constructor(beganAtMs, oldestFailedAtMs = -Infinity) {
+  constructor(beganAtMs) {
     this.beganAtMs = beganAtMs;
-    this.oldestFailedAtMs = oldestFailedAtMs;
   }
 };
+var lowest = (entries, valueOf) => entries.reduce((a, b) => valueOf(b) < valueOf(a) ? b : a);
 var Policy = class {
-  /** After an outage, each success allows one more concurrent call. */
-  maxCalls = Infinity;
+  /** How many calls may run at once for changes that have failed. */
+  maxRepeats = 1;
   /** @type {Streak | null} */
   #streak = null;
   #hasSucceeded = false;
@@ -3642,38 +3717,33 @@ var Policy = class {
    * @param {number} failures
    */
   #pauseMs(failures) {
-    return this.#retryDelayMs * Math.min(1.5 ** (failures - 1) / 8, 2 ** MAX_DOUBLINGS);
+    return failures && this.#retryDelayMs * 1.5 ** Math.min(failures - 1, 16) / 8;
   }
   // --- results -----------------------------------------------------------------------------------
   /**
-   * Close the breaker.
-   *
    * @param {Call} call
    * @param {Window[]} windows
-   * @param {number} running The number of the replica's calls, including this one.
    */
-  succeed({ batch }, windows, running) {
-    const [streak, first] = [this.#streak, batch[0]];
-    this.maxCalls = (this.isOpen ? running : this.maxCalls) + 1;
+  succeed({ batch, role }, windows) {
+    const [first] = batch;
     this.#streak = null;
     this.#hasSucceeded = true;
+    this.maxRepeats++;
     for (const entry of batch) entry.state = "done";
-    if (streak && streak.untriedProbes.failed > 1) {
-      this.#excuse(windows, Infinity);
-    } else if (first.failures && first.batchLimit < first.maxBatch) {
-      this.#excuse(windows, first.failures);
+    if (first.isRetriedWhole || role === "retry" && first.maxBatch > 1) {
+      this.#joinBatches(windows, first.failures + FAILURES_BY_CHANCE);
     }
   }
   /**
-   * Blame the destination, except for changes that have failed more than `maxFailures` times.
+   * Leave out what keeps failing, which would take other changes with it.
    *
    * @param {Window[]} windows
    * @param {number} maxFailures
    */
-  #excuse(windows, maxFailures) {
+  #joinBatches(windows, maxFailures) {
     this.#retriesBatches = true;
-    for (const entry of windows.flatMap((it) => it.list())) {
-      if (entry.failures <= maxFailures) entry.retryAtMs = entry.splitSize = entry.batchRetries = 0;
+    for (const it of windows.flatMap((window) => window.list())) {
+      if (it.failures <= maxFailures && it.batchRetries < MAX_BATCH_RETRIES) it.splitSize = 0;
     }
   }
   /**
@@ -3683,20 +3753,17 @@ var Policy = class {
    * @param {number} nowMs
    */
   fail({ window, batch, beganAtMs, role }, nowMs) {
-    const streak = this.#streak ??= new Streak(beganAtMs, nowMs);
-    streak.calls++;
-    streak.isOpen ||= streak.calls >= FAILURES_TO_OPEN && window.isPinned;
+    const streak = this.#streak ??= new Streak(beganAtMs);
+    if (++streak.calls === FAILURES_TO_PACE) {
+      this.maxRepeats = 1;
+      streak.pausedAtMs = nowMs;
+    } else if (role !== "new" && beganAtMs >= streak.pausedAtMs) {
+      streak.pacedCalls++;
+      streak.pausedAtMs = nowMs;
+    }
+    window.mayHaveFailures = true;
     if (batch.length > 1) return this.#failBatch(batch, nowMs);
     const [entry] = batch;
-    if (role === "oldest") {
-      streak.oldestFailedAtMs = nowMs;
-    } else if (role === "probe") {
-      const untried = entry.hasFailed ? [] : [streak.untriedProbes];
-      for (const probes of [streak.allProbes, ...untried]) {
-        probes.failed++;
-        probes.nextAtMs = nowMs + this.#pauseMs(probes.failed);
-      }
-    }
     streak.attempts++;
     entry.failures++;
     entry.state = "failed";
@@ -3729,11 +3796,11 @@ var Policy = class {
   mayBeBroken(entry, nowMs) {
     const streak = this.#streak;
     if (!streak) return false;
-    const isLast = entry.failures >= this.#maxAttempts;
-    const isSerious = isLast || nowMs >= streak.beganAtMs + this.#retryDelayMs;
+    const isLong = nowMs >= streak.beganAtMs + DELAYS_PER_TURN * this.#retryDelayMs;
+    const isSerious = isLong || entry.failures >= this.#maxAttempts;
     const isPersistent = streak.attempts > FAILURES_PER_TURN;
-    const endsTurn = isPersistent && entry.failures % FAILURES_PER_TURN === 1;
-    return !this.#hasSucceeded || isSerious && endsTurn;
+    const endsTurn = entry.failures === 1 || streak.attempts % FAILURES_PER_TURN === 1;
+    return !this.#hasSucceeded || isSerious && isPersistent && endsTurn;
   }
   /**
    * Return how long to leave the changes to the others: as long as nothing has succeeded.
@@ -3754,45 +3821,41 @@ var Policy = class {
     const isSpared = isLeaving && !this.#hasSucceeded && entry.attempts === 1;
     return entry.failures >= this.#maxAttempts && !isSpared;
   }
-  // --- the circuit breaker -----------------------------------------------------------------------
-  get isOpen() {
-    return this.#streak?.isOpen ?? false;
+  // --- while nothing succeeds --------------------------------------------------------------------
+  /** With `maxAttempts: 1`, there is no retry for which a pause could save a change. */
+  get isPacing() {
+    return (this.#streak?.calls ?? 0) >= FAILURES_TO_PACE && this.#maxAttempts > 1;
   }
   /**
-   * Stay cautious if another replica's changes have failed: its outage may continue.
+   * Return when a failed change may be repeated.
    *
-   * @param {Window} window
+   * The pause grows to the change's own backoff, so an outage uses up attempts about as quickly as
+   * in a serial worker, and the change with the fewest failures is due first.
+   *
+   * @param {Entry} entry
+   */
+  dueAtMs({ retryAtMs, failures }) {
+    if (!(this.#streak && this.isPacing)) return retryAtMs;
+    const pauseMs = Math.min(this.#pauseMs(this.#streak.pacedCalls), this.backoffMs(failures));
+    return Math.max(retryAtMs, this.#streak.pausedAtMs + pauseMs);
+  }
+  /**
+   * Choose among the failed changes that order allows, which come oldest first.
+   *
+   * @param {Entry[]} failed
    * @param {number} nowMs
    */
-  takeOver(window, nowMs) {
-    if (window.isPinned && window.list().some((it) => it.failures)) {
-      this.#streak ??= new Streak(nowMs);
-      this.#streak.isOpen = true;
+  nextRepeat(failed, nowMs) {
+    const retries = failed.filter((it) => it.role === "retry");
+    let parts = failed.filter((it) => it.role === "part");
+    if (!(this.#streak && this.isPacing)) {
+      retries.sort((a, b) => a.retryAtMs - b.retryAtMs);
+      return lowest([...retries.slice(0, 1), ...parts], (it) => Math.max(it.retryAtMs, nowMs));
     }
-  }
-  /**
-   * Return the change that an open breaker lets through next, and from when on. The time is
-   * infinite if a running call has to end first.
-   *
-   * @param {Entry[]} heads The changes that order allows, the oldest first.
-   * @param {Call[]} running
-   * @param {number} nowMs
-   * @returns {[entry: Entry, atMs: number]}
-   */
-  nextTrial([oldest, ...others], running, nowMs) {
-    const streak = this.#streak ?? new Streak(nowMs);
-    const trials = running.filter((it) => it.role !== "regular").map((it) => it.batch[0]);
-    let oldestAtMs = trials.length ? Infinity : oldest.retryAtMs;
-    if (!oldest.failures || oldest.batchLimit > 1) return [oldest, oldestAtMs];
-    oldestAtMs = Math.max(oldestAtMs, streak.oldestFailedAtMs + this.backoffMs(oldest.failures));
-    const candidates = others.filter((it) => it.failures + 1 < this.#maxAttempts);
-    if (!candidates.length || oldestAtMs <= nowMs) return [oldest, oldestAtMs];
-    const probe = candidates.reduce((best, it) => it.failures <= best.failures ? it : best);
-    const probes = probe.hasFailed ? streak.allProbes : streak.untriedProbes;
-    const isFirst = !probe.hasFailed && !probes.failed && trials.every((it) => it.hasFailed);
-    const mayRun = isFirst || !trials.length;
-    const probeAtMs = mayRun ? Math.max(probes.nextAtMs, probe.retryAtMs) : Infinity;
-    return probeAtMs < oldestAtMs ? [probe, probeAtMs] : [oldest, oldestAtMs];
+    parts = this.#retriesBatches ? parts.slice(0, 1) : parts.slice(-1);
+    retries.sort((a, b) => a.failures - b.failures);
+    const inTurn = this.#streak.pacedCalls % 2 ? [...retries, ...parts] : [...parts, ...retries];
+    return lowest(inTurn, (it) => this.dueAtMs(it));
   }
 };
 
@@ -3868,6 +3931,8 @@ var Attempts = class {
   endedAtMs = 0;
   /** The last change that has failed here, and therefore doesn't kill the process. */
   #failedSeq = 0;
+  /** @type {ReturnType<typeof readSkips>} */
+  #isSkipped = () => false;
   #replica;
   #group;
   #options;
@@ -3976,15 +4041,14 @@ var Attempts = class {
     const thrown = unreadable || unordered || await callHandler(this.#options, argument);
     if (!thrown) {
       const windows = replica.partitions.map((it) => it.window);
-      this.#policy.succeed(call, windows, replica.scheduler.running.size);
-      replica.report.succeed(batch.map((it) => it.seq));
+      this.#policy.succeed(call, windows);
+      replica.report.succeed(batch.map((it) => it.seq), now());
       replica.state.failures = 0;
       return null;
     }
     const nowMs = now();
     this.#policy.fail(call, nowMs);
     const delayMs = first.retryAtMs - nowMs;
-    if (delayMs > 0) after(delayMs, () => replica.scheduleSoon()).unref();
     const problem = describeError(thrown.error);
     if (batch.length > 1) {
       const [step, summary] = [delayMs > 0 ? "retries" : "splits", problem.split("\n")[0]];
@@ -4076,7 +4140,7 @@ var Attempts = class {
     if (thrown) {
       entry.retryAtMs = now() + this.#policy.backoffMs(entry.attempts);
       window.mode = "draining";
-      this.#replica.report.endWith(entry.seq);
+      this.#replica.report.endWith(entry.seq, onGiveUp ? errorType(thrown.error) : "");
       this.#replica.fail(thrown.error);
     } else {
       this.#replica.report.giveUp(this.#number, entry.seq);
@@ -4084,23 +4148,35 @@ var Attempts = class {
     }
   }
   /**
-   * Drop the stuck changes that the consumer no longer has.
+   * Drop the stuck changes that the consumer no longer has, and those to be skipped.
    *
    * @param {ConsumerState} state
    */
-  dropSkipped({ acknowledgedSeq }) {
+  dropSkipped(state) {
     const stuck = [
       ...this.#window.list().filter((it) => it.failures && it.state === "waiting"),
       ...[...this.running.keys()].filter((it) => it.isAtBarrier).map((it) => it.batch[0])
     ];
-    const gone = stuck.filter((it) => it.seq <= acknowledgedSeq);
+    const gone = stuck.filter((it) => it.seq <= state.acknowledgedSeq);
     if (gone.length) this.#replica.spawn(this.#replica.losses.checkReturned(gone[0].message));
     for (const entry of gone) {
       this.#window.remove(entry);
-      warn(
-        `message ${entry.seq} of the worker ${this.#options.name} was skipped by an operator or removed from the stream (${entry.describe()})`
-      );
+      this.#warnOfSkip(entry);
     }
+    this.#isSkipped = readSkips(state);
+    for (const entry of this.#window.entries.values()) this.skipIfListed(entry);
+  }
+  /** @param {Entry} entry */
+  skipIfListed(entry) {
+    if (entry.state !== "waiting" || !this.#isSkipped(entry.message)) return;
+    entry.state = "done";
+    this.#warnOfSkip(entry);
+  }
+  /** @param {Entry} entry */
+  #warnOfSkip(entry) {
+    warn(
+      `message ${entry.seq} of the worker ${this.#options.name} was skipped by an operator or removed from the stream (${entry.describe()})`
+    );
   }
   // --- changes that kill the process -------------------------------------------------------------
   /**
@@ -4226,6 +4302,10 @@ async function keepReporting(replica) {
     }
   }
 }
+function inheritReport({ partitions, report }, number, { metadata }) {
+  const seqs = partitions[number].window.list().flatMap((it) => it.failures ? it.seq : []);
+  report.inherit(number, seqs, metadata[REPORT_NOTE] ?? "");
+}
 async function leaveReport(replica, number, state, api) {
   const { report } = replica;
   report.renew(number);
@@ -4252,7 +4332,8 @@ function toView({ partitions, report }, number, state) {
     ownDelivery: window.consumerSeq,
     ownPin: window.pin,
     held: window.mode === "complete" ? window.entries : null,
-    slow: slow ? [slow.batch[0].seq, slow.batch.length] : null
+    slow: slow ? [slow.batch[0].seq, slow.batch.length] : null,
+    barrier: window.list().find((it) => !it.key)?.change.operation ?? ""
   };
 }
 
@@ -4262,6 +4343,8 @@ var Window = class {
   /** @type {Map<number, Entry>} */
   entries = /* @__PURE__ */ new Map();
   sizeBytes = 0;
+  /** Spares a healthy worker the search for failed changes. */
+  mayHaveFailures = false;
   /** @type {"collecting" | "complete" | "draining" | "reclaiming"} */
   mode = "collecting";
   /** Whether the consumer may deliver several messages at once, to its pinned replica. */
@@ -4527,27 +4610,34 @@ var Window = class {
     return [];
   }
   // --- order -------------------------------------------------------------------------------------
-  /** Yield the waiting changes that no earlier change holds up, regardless of any backoff. */
-  *heads() {
+  /** Return the failed changes that wait for nothing but their backoff; none without a pin. */
+  failedHeads() {
+    if (!(this.mayHaveFailures && this.isPinned)) return [];
+    const heads = [];
     const seen = /* @__PURE__ */ new Set();
     for (const entry of this.entries.values()) {
-      if (entry.state === "waiting" && (entry.key ? !entry.isAmong(seen) : !seen.size)) yield entry;
-      if (!entry.key || !this.#isKeyed) return;
+      const hasFailed = entry.state === "waiting" && entry.role !== "new";
+      if (hasFailed && (entry.key ? !entry.isAmong(seen) : !seen.size)) heads.push(entry);
+      if (!entry.key || !this.#isKeyed) break;
       entry.addTo(seen);
     }
+    this.mayHaveFailures = this.list().some((it) => it.role !== "new");
+    return heads;
   }
   /**
-   * Return the oldest changes that one call of the handler may take, if `mayStart`.
+   * Return the oldest changes with these roles that one call may take, if `mayStart`.
    *
    * @param {number} nowMs
+   * @param {Role[]} roles
    * @returns {Entry[]}
    */
-  nextBatch(nowMs) {
+  nextBatch(nowMs, roles, fromSeq = 0) {
     const batch = [];
     const blocked = /* @__PURE__ */ new Set();
     let limit = Infinity;
     for (const entry of this.entries.values()) {
-      const isReady = entry.state === "waiting" && entry.retryAtMs <= nowMs;
+      const isDue = entry.state === "waiting" && entry.retryAtMs <= nowMs;
+      const isReady = isDue && entry.seq >= fromSeq && roles.includes(entry.role);
       if (!entry.key) return isReady && !batch.length && !blocked.size ? [entry] : batch;
       if (isReady && !entry.isAmong(blocked) && batch.length < entry.batchLimit) {
         limit = Math.min(limit, entry.batchLimit);
@@ -4772,6 +4862,7 @@ var Partition = class {
     if (!entry.collection) progress.skip(message);
     else progress.deliver(message, partitions.count === 1 ? linkOf(message, stream) : NO_LINK);
     this.#lastMessage = message;
+    this.attempts.skipIfListed(entry);
     window.receive(entry);
     if (!this.#standbys.ownPulls) this.#pullAlarm.set();
     if (window.isPinned && this.#standbys.haveTurn) window.mode = "draining";
@@ -4872,7 +4963,7 @@ var Partition = class {
     this.#warnOfDisowned(disowned);
     if (earlierMode === "collecting") inherit(window, state.metadata);
     if (earlierMode === "collecting" && window.mode === "complete") {
-      this.#replica.policy.takeOver(window, this.#syncedAtMs);
+      inheritReport(this.#replica, this.#number, state);
       attempts.findSuspects(state);
     }
     attempts.dropSkipped(state);
@@ -4963,7 +5054,10 @@ var Partition = class {
   }
   /** Don't wait long: without the note, the handover only counts as an attempt. */
   async #noteHandover() {
-    const text = (state) => toNote(this.window.list(), state.metadata, state.acknowledgedSeq);
+    const text = (state) => {
+      const nowMs = this.#replica.stopping.aborted ? Infinity : now();
+      return toNote(this.window.list(), state.metadata, state.acknowledgedSeq, nowMs);
+    };
     const write2 = (api) => this.#consumer.note(api, HANDOVER_NOTE, text);
     await this.#group.retry(write2, AbortSignal.timeout(HANDOVER_NOTE_MS)).catch(() => {
     });
@@ -4997,7 +5091,7 @@ var Partition = class {
 var Scheduler = class {
   /** @type {Set<Call>} */
   running = /* @__PURE__ */ new Set();
-  /** When a batch or a trial that `start` has held back is due. */
+  /** When a batch or a retry that `start` has held back is due. */
   wakeAtMs = Infinity;
   #policy;
   #concurrency;
@@ -5016,7 +5110,7 @@ var Scheduler = class {
     this.#ackWaitMs = ackWaitMs;
   }
   /**
-   * Return as many new calls as the order and the policy allow, the oldest first.
+   * Return as many new calls as the order and the policy allow.
    *
    * @param {Window[]} windows
    * @param {number} nowMs
@@ -5026,23 +5120,16 @@ var Scheduler = class {
     this.wakeAtMs = Infinity;
     windows = windows.filter((it) => it.size && it.mayStart(nowMs));
     if (!windows.length) return [];
-    const calls = [...this.running].filter((it) => !it.isAtBarrier);
-    const recent = calls.filter((it) => nowMs < it.beganAtMs + this.#ackWaitMs);
-    if (calls.length >= this.#concurrency || recent.some((it) => it.batch[0].suspicion)) return [];
-    if (this.#policy.isOpen) return this.#startTrial(windows, recent, nowMs);
-    const free = Math.min(this.#concurrency - calls.length, this.#policy.maxCalls - recent.length);
-    let ready = windows.map((window) => ({ window, batch: this.#nextBatch(window, nowMs) }));
+    const free = this.#concurrency - [...this.running].filter((it) => !it.isAtBarrier).length;
+    if (free <= 0 || this.#recent(nowMs).some((it) => it.batch[0].suspicion)) return [];
     const started = [];
-    while (started.length < free) {
-      ready = ready.filter((it) => it.batch.length);
-      if (!ready.length) break;
-      const oldest = ready.reduce((a, b) => a.batch[0].seq <= b.batch[0].seq ? a : b);
-      const { window, batch } = oldest;
-      if (batch[0].suspicion) {
-        return recent.length || started.length ? started : [this.#begin(window, batch, nowMs)];
-      }
-      started.push(this.#begin(window, batch, nowMs));
-      if (started.length < free) oldest.batch = this.#nextBatch(window, nowMs);
+    for (const { window, batch } of this.#batches(windows, nowMs)) {
+      const { suspicion, role, isShared } = batch[0];
+      if (suspicion && this.#recent(nowMs).length) break;
+      for (const entry of batch) entry.state = "running";
+      const call = { window, batch, beganAtMs: nowMs, role, isAtBarrier: isShared };
+      this.running.add(call);
+      if (started.push(call) === free || suspicion) break;
     }
     return started;
   }
@@ -5052,51 +5139,88 @@ var Scheduler = class {
     for (const entry of call.batch) if (entry.state !== "done") entry.state = "waiting";
   }
   /**
-   * @param {Window[]} windows
-   * @param {Call[]} recent
+   * A call that has outlasted `ack_wait` neither kills the process nor tests anything.
+   *
    * @param {number} nowMs
    */
-  #startTrial(windows, recent, nowMs) {
-    const heads = inStreamOrder(windows.flatMap((it) => [...it.heads()]));
-    if (!heads.length) return [];
-    const [entry, atMs] = this.#policy.nextTrial(heads, recent, nowMs);
-    if (atMs > nowMs) {
-      this.wakeAtMs = atMs;
-      return [];
+  #recent(nowMs) {
+    const sinceMs = nowMs - this.#ackWaitMs;
+    return [...this.running].filter((it) => it.beganAtMs > sinceMs && !it.isAtBarrier);
+  }
+  /** @param {number} nowMs */
+  #mayRepeat(nowMs) {
+    return this.#recent(nowMs).filter((it) => it.role !== "new").length < this.#policy.maxRepeats;
+  }
+  /**
+   * @param {number} atMs
+   * @param {number} nowMs
+   */
+  #isDue(atMs, nowMs) {
+    if (atMs > nowMs) this.wakeAtMs = Math.min(this.wakeAtMs, atMs);
+    return atMs <= nowMs;
+  }
+  /**
+   * @param {Window[]} windows
+   * @param {number} nowMs
+   * @returns {Batches}
+   */
+  *#batches(windows, nowMs) {
+    const failed = windows.flatMap((it) => it.failedHeads());
+    yield* this.#repeats(windows, failed, 1, nowMs);
+    if (!(this.#policy.isPacing && failed.some((it) => it.isRetriedWhole))) {
+      yield* this.#firstAttempts(windows, nowMs);
     }
-    const isOldest = entry === heads[0];
-    const window = (
-      /** @type {Window} */
-      windows.find((it) => it.holds(entry))
-    );
-    const batch = isOldest ? this.#nextBatch(window, nowMs) : [entry];
-    if (!batch.length || entry.suspicion && recent.length) return [];
-    this.wakeAtMs = nowMs;
-    return [this.#begin(window, batch, nowMs, isOldest ? "oldest" : "probe")];
+    yield* this.#repeats(windows, failed, Math.ceil(this.#concurrency / 2), nowMs);
+  }
+  /**
+   * @param {Window[]} windows
+   * @param {number} nowMs
+   * @returns {Batches}
+   */
+  *#firstAttempts(windows, nowMs) {
+    for (; ; ) {
+      const all = windows.map((window) => ({ window, batch: this.#nextBatch(window, nowMs) }));
+      const ready = all.filter((it) => it.batch.length);
+      if (!ready.length) return;
+      yield ready.reduce((a, b) => a.batch[0].seq <= b.batch[0].seq ? a : b);
+      windows = ready.map((it) => it.window);
+    }
   }
   /**
    * @param {Window} window
    * @param {number} nowMs
    */
   #nextBatch(window, nowMs) {
-    const batch = window.nextBatch(nowMs);
-    if (!window.isPinned || !batch.length || batch.length >= batch[0].batchLimit) return batch;
-    const dueAtMs = batch[0].receivedAtMs + this.#batchWaitMs;
-    if (dueAtMs <= nowMs) return batch;
-    this.wakeAtMs = Math.min(this.wakeAtMs, dueAtMs);
-    return [];
+    if (!window.isPinned) return window.nextBatch(nowMs, ["new", "part", "retry"]);
+    const takesParts = window.mayHaveFailures && !this.#policy.isPacing && this.#mayRepeat(nowMs);
+    const batch = window.nextBatch(nowMs, takesParts ? ["new", "part"] : ["new"]);
+    const isFilling = batch.length && batch.length < batch[0].batchLimit;
+    return isFilling && !this.#isDue(batch[0].receivedAtMs + this.#batchWaitMs, nowMs) ? [] : batch;
   }
   /**
-   * @param {Window} window
-   * @param {Entry[]} batch
+   * Yield what has failed and is due, until `limit` retries are running.
+   *
+   * @param {Window[]} windows
+   * @param {Entry[]} failed
+   * @param {number} limit
    * @param {number} nowMs
-   * @param {Call["role"]} role
+   * @returns {Batches}
    */
-  #begin(window, batch, nowMs, role = "regular") {
-    for (const entry of batch) entry.state = "running";
-    const call = { window, batch, beganAtMs: nowMs, role, isAtBarrier: batch[0].isShared };
-    this.running.add(call);
-    return call;
+  *#repeats(windows, failed, limit, nowMs) {
+    const policy = this.#policy;
+    while ((failed = failed.filter((it) => it.state === "waiting")).length) {
+      const retries = [...this.running].filter((it) => it.role === "retry");
+      if (retries.length >= limit || !this.#mayRepeat(nowMs)) return;
+      const entry = policy.nextRepeat(failed, nowMs);
+      if (!this.#isDue(policy.dueAtMs(entry), nowMs)) return;
+      const window = (
+        /** @type {Window} */
+        windows.find((it) => it.holds(entry))
+      );
+      const isAlone = entry.role === "retry" || policy.isPacing && entry.splitSize;
+      const batch = isAlone ? [entry] : window.nextBatch(nowMs, ["new", "part"], entry.seq);
+      yield { window, batch };
+    }
   }
 };
 

@@ -60,7 +60,6 @@ class Core {
     const { disowned, recalled } = window.confirm(reading, this.nowMs);
     if (wasCollecting) inherit(window, metadata);
     if (wasCollecting && window.mode === "complete") {
-      this.policy.takeOver(window, this.nowMs);
       const changesAtOnce = settings.concurrency * settings.batch_size;
       markSuspects(window, metadata, settings.max_attempts, changesAtOnce);
     }
@@ -82,7 +81,7 @@ class Core {
   }
 
   succeed(number) {
-    this.policy.succeed(this.calls[number], [this.window], this.scheduler.running.size);
+    this.policy.succeed(this.calls[number], [this.window]);
     this.scheduler.end(this.calls[number]);
   }
 
@@ -115,8 +114,8 @@ class Core {
     return this.window.reclaim(this.nowMs);
   }
 
-  hand_over({ metadata, floor }) {
-    return toNote(this.window.clear(), metadata, floor);
+  hand_over({ metadata, floor, stops }) {
+    return toNote(this.window.clear(), metadata, floor, stops ? Infinity : this.nowMs);
   }
 }
 
@@ -139,16 +138,17 @@ for (const { name, steps, ...settings } of workers) {
 // The scenarios of generate/report_vectors.py.
 const VIEW = [
   ...["partition", "note", "serverTime", "deliveries", "floorSeq", "unacknowledged", "pin"],
-  ...["ownDelivery", "ownPin", "held", "slow"],
+  ...["ownDelivery", "ownPin", "held", "slow", "barrier"],
 ];
 assert.ok(reports.length);
 for (const { name, limit_s, steps } of reports) {
   const report = new Report(30_000, toMs(limit_s));
   const actions = {
-    succeed: (seqs) => report.succeed(seqs),
+    succeed: (seqs, timeS) => report.succeed(seqs, toMs(timeS)),
+    inherit: (partition, seqs, note) => report.inherit(partition, seqs, note),
     fail: (partition, seq, key, type, timeS) => report.fail(partition, seq, key, type, toMs(timeS)),
     give_up: (partition, seq) => report.giveUp(partition, seq),
-    end_with: (seq) => report.endWith(seq),
+    end_with: (seq, type) => report.endWith(seq, type),
     renew: (partition) => report.renew(partition),
     note(fields, timeS, note) {
       const view = Object.fromEntries(VIEW.map((it, index) => [it, fields[index]]));

@@ -88,7 +88,6 @@ class Core:
         if was_collecting:
             handover.inherit(window, metadata)
         if was_collecting and window.mode == "complete":
-            self._policy.take_over(window, self._now_s)
             at_once = settings.concurrency * settings.batch_size
             handover.mark_suspects(window, metadata, settings.max_attempts, at_once)
         return {"lacks": lacks, "disowned": sorted(_seqs(disowned)), "recalled": recalled}
@@ -110,7 +109,7 @@ class Core:
         ]
 
     def _succeed(self, number: int) -> None:
-        self._policy.succeed(self.calls[number], [self.window], len(self.scheduler.running))
+        self._policy.succeed(self.calls[number], [self.window])
         self.scheduler.end(self.calls[number])
 
     def _fail(self, failure: Json) -> Json:
@@ -138,7 +137,8 @@ class Core:
         return self.window.reclaim(self._now_s)
 
     def _hand_over(self, consumer: Json) -> str:
-        return handover.to_note(self.window.clear(), consumer["metadata"], consumer["floor"])
+        now_s = math.inf if consumer["stops"] else self._now_s
+        return handover.to_note(self.window.clear(), consumer["metadata"], consumer["floor"], now_s)
 
 
 def _seqs(entries: Sequence[Entry]) -> list[int]:

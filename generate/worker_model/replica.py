@@ -168,7 +168,7 @@ class Replica:
                 seq: 0 if window.is_pinned else it.retry_at_s for seq, it in window.entries.items()
             }
             known = {"metadata": {**consumer.metadata}, "floor": consumer.floor_seq}
-            note = self._step("hand_over", known)
+            note = self._step("hand_over", known | {"stops": self.is_stopping})
             if not any(due.values()):
                 consumer.metadata["mnc.handover"] = note
             for seq in sorted(due):

@@ -66,6 +66,27 @@ def _failure_and_then_a_bad_change(world: World) -> None:
     world.fail_if(lambda it: it.began_at_s < 1 or 7 in it.seqs)
 
 
+def _rate_limit(world: World) -> None:
+    def is_refused(attempt: Attempt) -> bool:
+        return sum(int(it.began_at_s) == int(attempt.began_at_s) for it in world.attempts) > 1
+
+    world.fail_if(is_refused)
+    for number in range(24):
+        world.publish([number])
+        world.run(0.25)
+
+
+def _tenant_that_times_out(world: World) -> None:
+    def handler(attempt: Attempt) -> None:
+        if attempt.seqs[0] % 3 == 0:
+            attempt.takes_s, attempt.outcome = 2, "failed"
+
+    world.handler = handler
+    for number in range(20):
+        world.publish([number])
+        world.run(0.25)
+
+
 def _broken_replica(world: World) -> None:
     world.run(0.5)
     world.publish("abc")
@@ -120,6 +141,8 @@ _SCENARIOS: Final[Sequence[tuple[Callable[[World], None], Settings, int]]] = (
     (_outage, _BATCHES, 2),
     (_bad_changes_before_a_good_one, _CONCURRENT._replace(retry_delay_s=0.125), 1),
     (_failure_and_then_a_bad_change, _BATCHES._replace(concurrency=1, max_attempts=2), 1),
+    (_rate_limit, _BATCHES, 1),
+    (_tenant_that_times_out, _CONCURRENT._replace(max_attempts=3), 1),
     (_broken_replica, Settings(max_attempts=1), 2),
     (_broken_replica, _CONCURRENT._replace(max_attempts=1), 2),
     (_replica_that_breaks, _BATCHES._replace(concurrency=1, retry_delay_s=0.25), 2),

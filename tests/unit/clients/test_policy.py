@@ -48,14 +48,12 @@ def _attempts_alone(world):
     ("seconds", "max_attempts", "replicas"),
     [(12, 3, 1), (30, 0, 3), pytest.param(70, 5, 1, marks=pytest.mark.slow)],
 )
-def test_an_outage_costs_about_as_much_as_with_a_serial_worker(
-    settings, seconds, max_attempts, replicas
-):
-    """The calls in flight and the probes come on top. Afterwards, full speed takes seconds."""
-    serial_calls, serial_lost = _outage(_working(_SERIAL, max_attempts=max_attempts), seconds)
+def test_an_outage_gives_up_no_more_than_a_serial_worker(settings, seconds, max_attempts, replicas):
+    """Each change gets one call, and retries are paced. Afterwards, full speed takes seconds."""
+    _, serial_lost = _outage(_working(_SERIAL, max_attempts=max_attempts), seconds)
     world = _working(settings, replicas, max_attempts=max_attempts)
     calls, lost = _outage(world, seconds)
-    assert calls <= serial_calls + 35
+    assert calls <= settings.window / settings.batch_size + seconds + 15 * replicas
     assert lost <= serial_lost + 1
     before = len(world.attempts)
     world.finish(within_s=seconds + 5)
@@ -88,7 +86,7 @@ def test_each_invalid_document_of_a_run_gets_exactly_max_attempts(settings, max_
     invalid = range(_FIRST, _FIRST + 20)
     world.publish(range(21))
     world.fail_if(lambda it: it.seqs[0] in invalid)
-    world.finish(within_s=20 * (2 ** (max_attempts - 1) - 1) + 20)
+    world.finish(within_s=20 * 2 ** (max_attempts - 1) + 20)
     assert sorted(world.seqs("given up")) == [*invalid]
     assert {_attempts_alone(world)[it] for it in invalid} == {max_attempts}
 
@@ -125,7 +123,7 @@ def test_a_replica_that_breaks_later_leaves_the_changes_to_another(settings):
     broken = world.owner
     world.publish(range(40))
     world.fail_if(lambda it: it.replica is broken)
-    assert world.finish() < (10 if settings.concurrency > 1 else 80)  # or after six attempts
+    assert world.finish() < (15 if settings.concurrency > 1 else 80)  # or after six attempts
 
 
 @pytest.mark.parametrize("settings", _WINDOWS)

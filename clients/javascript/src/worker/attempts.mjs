@@ -8,8 +8,9 @@ import { passBarrier } from "./barrier.mjs";
 import { callHandler, thrownBy } from "./calls.mjs";
 import { SUSPECT_NOTE, markSuspects, toSuspectNote } from "./handover.mjs";
 import { errorType } from "./report.mjs";
+import { readSkips } from "./skips.mjs";
 import { Standbys } from "./standbys.mjs";
-import { after, now, unless } from "./waiting.mjs";
+import { now, unless } from "./waiting.mjs";
 
 /** @import { DeliveredChange } from "../change.mjs" */
 /** @import { Api } from "../session.mjs" */
@@ -31,6 +32,8 @@ export class Attempts {
   endedAtMs = 0;
   /** The last change that has failed here, and therefore doesn't kill the process. */
   #failedSeq = 0;
+  /** @type {ReturnType<typeof readSkips>} */
+  #isSkipped = () => false;
   #replica;
   #group;
   #options;
@@ -145,15 +148,14 @@ export class Attempts {
     const thrown = unreadable || unordered || (await callHandler(this.#options, argument));
     if (!thrown) {
       const windows = replica.partitions.map((it) => it.window);
-      this.#policy.succeed(call, windows, replica.scheduler.running.size);
-      replica.report.succeed(batch.map((it) => it.seq));
+      this.#policy.succeed(call, windows);
+      replica.report.succeed(batch.map((it) => it.seq), now());
       replica.state.failures = 0;
       return null;
     }
     const nowMs = now();
     this.#policy.fail(call, nowMs);
     const delayMs = first.retryAtMs - nowMs;
-    if (delayMs > 0) after(delayMs, () => replica.scheduleSoon()).unref();
     const problem = describeError(thrown.error);
     if (batch.length > 1) {
       const [step, summary] = [delayMs > 0 ? "retries" : "splits", problem.split("\n")[0]];
@@ -258,7 +260,7 @@ export class Attempts {
     if (thrown) {
       entry.retryAtMs = now() + this.#policy.backoffMs(entry.attempts);
       window.mode = "draining";
-      this.#replica.report.endWith(entry.seq);
+      this.#replica.report.endWith(entry.seq, onGiveUp ? errorType(thrown.error) : "");
       this.#replica.fail(thrown.error);
     } else {
       this.#replica.report.giveUp(this.#number, entry.seq);
@@ -267,24 +269,38 @@ export class Attempts {
   }
 
   /**
-   * Drop the stuck changes that the consumer no longer has.
+   * Drop the stuck changes that the consumer no longer has, and those to be skipped.
    *
    * @param {ConsumerState} state
    */
-  dropSkipped({ acknowledgedSeq }) {
+  dropSkipped(state) {
     const stuck = [
       ...this.#window.list().filter((it) => it.failures && it.state === "waiting"),
       ...[...this.running.keys()].filter((it) => it.isAtBarrier).map((it) => it.batch[0]),
     ];
-    const gone = stuck.filter((it) => it.seq <= acknowledgedSeq);
+    const gone = stuck.filter((it) => it.seq <= state.acknowledgedSeq);
     if (gone.length) this.#replica.spawn(this.#replica.losses.checkReturned(gone[0].message));
     for (const entry of gone) {
       this.#window.remove(entry);
-      warn(
-        `message ${entry.seq} of the worker ${this.#options.name} was skipped by an operator or ` +
-          `removed from the stream (${entry.describe()})`,
-      );
+      this.#warnOfSkip(entry);
     }
+    this.#isSkipped = readSkips(state);
+    for (const entry of this.#window.entries.values()) this.skipIfListed(entry);
+  }
+
+  /** @param {Entry} entry */
+  skipIfListed(entry) {
+    if (entry.state !== "waiting" || !this.#isSkipped(entry.message)) return;
+    entry.state = "done";
+    this.#warnOfSkip(entry);
+  }
+
+  /** @param {Entry} entry */
+  #warnOfSkip(entry) {
+    warn(
+      `message ${entry.seq} of the worker ${this.#options.name} was skipped by an operator or ` +
+        `removed from the stream (${entry.describe()})`,
+    );
   }
 
   // --- changes that kill the process -------------------------------------------------------------

@@ -40,6 +40,7 @@ export class ConsumerState {
     /** The id of the pinned replica's pulls; empty if no replica is pinned. */
     this.pin = info.priority_groups?.[0]?.pinned_client_id ?? "";
     this.serverTime = info.ts ?? "";
+    this.created = info.created;
   }
 }
 

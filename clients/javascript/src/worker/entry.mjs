@@ -3,6 +3,12 @@
 /** @import { DeliveredChange } from "../change.mjs" */
 /** @import { Message } from "../delivery.mjs" */
 
+/**
+ * Whether a change is untried, has failed and may be part of a batch, or must be retried alone.
+ *
+ * @typedef {"new" | "part" | "retry"} Role
+ */
+
 /** An unacknowledged message that this replica holds. */
 export class Entry {
   /** A second key, from `orderBy`; empty if there is none. */
@@ -86,9 +92,15 @@ export class Entry {
     return this.failures + this.crashes;
   }
 
-  /** Whether the change has failed, alone or in a batch that was split. */
-  get hasFailed() {
-    return this.failures > 0 || this.splitSize > 0;
+  /** @returns {Role} */
+  get role() {
+    if (this.failures && this.batchLimit === 1) return "retry";
+    return this.failures || this.splitSize || this.batchRetries ? "part" : "new";
+  }
+
+  /** Whether the change's batch has failed, and hasn't been split. */
+  get isRetriedWhole() {
+    return this.batchRetries > 0 && !this.splitSize;
   }
 
   /** The largest batch that may contain the change. */

@@ -1,9 +1,10 @@
 // Carries each change's attempts from one replica to the next, in the consumer's metadata. Pure.
 //
 // JetStream only counts deliveries, which a deploy raises just as a crash does. So a replica that
-// returns messages leaves a note, such as `7-950:2 12=3`: two deliveries of the messages 7 to 950
-// have ended in a handover, and message 12 has failed three times. Both numbers only grow, so the
-// highest applies. A delivery that the note doesn't explain has ended in a crash.
+// returns messages leaves a note, such as `7-950:2 12=3+4`: two deliveries of the messages 7 to 950
+// have ended in a handover, and message 12 has failed three times and has four seconds of backoff
+// left. The counts only grow, so the highest applies. A delivery that the note doesn't explain has
+// ended in a crash.
 //
 // A change that kills the process shares its crashes with the whole window. So a *suspect* runs
 // alone, while a second note names it. A replica that finds that note knows the *culprit*.
@@ -27,7 +28,9 @@ function parse(metadata) {
     Array.from(text.matchAll(pattern), (match) => match.slice(1).map(Number));
   return {
     ranges: find(/(\d+)-(\d+):(\d+)/g).map(([first, last, count]) => ({ first, last, count })),
-    failures: new Map(find(/(\d+)=(\d+)/g).map(([seq, count]) => [seq, count])),
+    failures: new Map(
+      find(/(\d+)=(\d+)\+?(\d*)/g).map(([seq, times, waitS]) => [seq, { times, waitS }]),
+    ),
   };
 }
 
@@ -46,8 +49,11 @@ export function inherit(window, metadata) {
     const unexplained = Math.max(entry.earlierDeliveries - handovers, 0);
     // Without a window, each failure is a redelivery, and leaves no note.
     entry.crashes = window.isPinned ? unexplained : 0;
-    entry.failures = (failures.get(seq) ?? 0) + unexplained - entry.crashes;
+    const { times = 0, waitS = 0 } = failures.get(seq) ?? {};
+    entry.failures = times + unexplained - entry.crashes;
     entry.splitSize = entry.failures ? 1 : 0;
+    entry.retryAtMs = waitS && window.isPinned ? entry.receivedAtMs + 1000 * waitS : 0;
+    window.mayHaveFailures ||= entry.failures > 0;
   }
 }
 
@@ -57,8 +63,10 @@ export function inherit(window, metadata) {
  * @param {Entry[]} entries
  * @param {Metadata} metadata
  * @param {number} acknowledgedSeq
+ * @param {number} nowMs Infinite at a shutdown: that ends every backoff, because a deploy may bring
+ *   the fix.
  */
-export function toNote(entries, metadata, acknowledgedSeq) {
+export function toNote(entries, metadata, acknowledgedSeq, nowMs) {
   const { ranges: earlier, failures } = parse(metadata);
   /** @type {typeof earlier} */
   const ranges = [];
@@ -68,15 +76,18 @@ export function toNote(entries, metadata, acknowledgedSeq) {
     const range = ranges.at(-1);
     if (range?.count === count) range.last = seq;
     else ranges.push({ first: seq, last: seq, count });
-    failures.set(seq, Math.max(entry.failures, failures.get(seq) ?? 0));
+    if (entry.failures >= (failures.get(seq)?.times ?? 1)) {
+      const waitS = Math.ceil(Math.max(entry.retryAtMs - nowMs, 0) / 1000);
+      failures.set(seq, { times: entry.failures, waitS });
+    }
   }
   const spans = [...ranges, ...earlier]
     .filter((it) => it.last > acknowledgedSeq)
     .map(({ first, last, count }) => `${first}-${last}:${count}`);
   const counts = [...failures]
-    .filter(([seq, count]) => count && seq > acknowledgedSeq)
+    .filter(([seq]) => seq > acknowledgedSeq)
     .sort(([a], [b]) => a - b)
-    .map(([seq, count]) => `${seq}=${count}`);
+    .map(([seq, { times, waitS }]) => `${seq}=${times}${waitS ? `+${waitS}` : ""}`);
   return [...spans.slice(0, MAX_RANGES), ...counts.slice(0, MAX_FAILURES)].join(" ");
 }
 

@@ -17,7 +17,7 @@ import { HANDOVER_NOTE, inherit, toNote } from "./handover.mjs";
 import { setOrderKey } from "./ordering.mjs";
 import { MIN_REST_MS } from "./policy.mjs";
 import { PROGRESS_NOTE } from "./progress.mjs";
-import { leaveReport } from "./reporting.mjs";
+import { inheritReport, leaveReport } from "./reporting.mjs";
 import { Alarm, now } from "./waiting.mjs";
 import { Window } from "./window.mjs";
 
@@ -233,6 +233,7 @@ export class Partition {
     if (!entry.collection) progress.skip(message);
     else progress.deliver(message, partitions.count === 1 ? linkOf(message, stream) : NO_LINK);
     this.#lastMessage = message;
+    this.attempts.skipIfListed(entry);
     window.receive(entry);
     if (!this.#standbys.ownPulls) this.#pullAlarm.set(); // a late delivery
     if (window.isPinned && this.#standbys.haveTurn) window.mode = "draining";
@@ -344,7 +345,7 @@ export class Partition {
     this.#warnOfDisowned(disowned);
     if (earlierMode === "collecting") inherit(window, state.metadata);
     if (earlierMode === "collecting" && window.mode === "complete") {
-      this.#replica.policy.takeOver(window, this.#syncedAtMs);
+      inheritReport(this.#replica, this.#number, state);
       attempts.findSuspects(state);
     }
     attempts.dropSkipped(state);
@@ -444,8 +445,10 @@ export class Partition {
 
   /** Don't wait long: without the note, the handover only counts as an attempt. */
   async #noteHandover() {
-    const text = (/** @type {ConsumerState} */ state) =>
-      toNote(this.window.list(), state.metadata, state.acknowledgedSeq);
+    const text = (/** @type {ConsumerState} */ state) => {
+      const nowMs = this.#replica.stopping.aborted ? Infinity : now();
+      return toNote(this.window.list(), state.metadata, state.acknowledgedSeq, nowMs);
+    };
     const write = (/** @type {Api} */ api) => this.#consumer.note(api, HANDOVER_NOTE, text);
     await this.#group.retry(write, AbortSignal.timeout(HANDOVER_NOTE_MS)).catch(() => {});
   }

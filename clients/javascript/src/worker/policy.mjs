@@ -1,26 +1,29 @@
-// Decides what follows a failed call of the handler. Pure.
+// Decides what follows a failed call of the handler, without guessing whose fault it was. Pure.
 //
-// 1. A change that fails alone has used an attempt. It is retried after a backoff, or given up at
+// 1. A change that fails alone has used an attempt. It is retried after its backoff, or given up at
 //    `maxAttempts`.
-// 2. A failed batch is halved.
-// 3. Three failed calls in a row open the *circuit breaker*. The replica then works on its oldest
-//    change as a serial worker would, and *probes* with other documents. Any success closes it.
-// 4. If that success shows that the destination was at fault, the failed changes are due at once and
-//    their batches are joined again. Failed batches are then retried for a while before any split.
-// 5. A replica at which nothing succeeds leaves the changes to one that is waiting.
+// 2. After three failed calls in a row, *nothing succeeds*: whatever has failed is repeated one call
+//    at a time, with a growing pause. Each success then allows one more such call at once.
+// 3. A failed batch is halved. But if a failed call succeeds unchanged, halving wasn't needed: the
+//    batches are joined again, and are retried whole for a while before the next split.
+// 4. A replica at which nothing succeeds leaves the changes to one that is waiting.
 
-/** @import { Entry } from "./entry.mjs" */
+/** @import { Entry, Role } from "./entry.mjs" */
 /** @import { Window } from "./window.mjs" */
 
 /** Longer than a pin lasts, so that another replica gets it. */
 export const MIN_REST_MS = 4000;
 const MAX_REST_MS = 64_000;
 const MAX_DOUBLINGS = 6;
-const FAILURES_TO_OPEN = 3;
+const FAILURES_TO_PACE = 3;
 /** Their pauses add up to four times `retryDelayMs`. */
 const MAX_BATCH_RETRIES = 7;
+/** Under a rate limit, one valid change may fail this many times more than another. */
+const FAILURES_BY_CHANCE = 2;
 /** A change that fails everywhere changes replicas this rarely, as each handover takes seconds. */
 const FAILURES_PER_TURN = 5;
+/** A burst of failures causes no handover unless it lasts this many times `retryDelayMs`. */
+const DELAYS_PER_TURN = 4;
 
 /**
  * One attempt at a change or a batch.
@@ -29,32 +32,37 @@ const FAILURES_PER_TURN = 5;
  * @property {Window} window
  * @property {Entry[]} batch
  * @property {number} beganAtMs
- * @property {"regular" | "oldest" | "probe"} role Calls are `regular` while the circuit breaker is
- *   closed.
+ * @property {Role} role The role that its first change had at the start.
  * @property {boolean} isAtBarrier Whether it waits for other partitions, and therefore takes up none
  *   of the concurrency.
  */
 
 /** What has failed since the last success. */
 class Streak {
-  isOpen = false;
   calls = 0;
   attempts = 0;
-  allProbes = { failed: 0, nextAtMs: -Infinity };
-  /** These have their own backoff, so that known bad changes never delay a new one. */
-  untriedProbes = { failed: 0, nextAtMs: -Infinity };
+  pacedCalls = 0;
+  /** When the pause before the next paced call began. */
+  pausedAtMs = Infinity;
 
   /** @param {number} beganAtMs */
-  constructor(beganAtMs, oldestFailedAtMs = -Infinity) {
+  constructor(beganAtMs) {
     this.beganAtMs = beganAtMs;
-    this.oldestFailedAtMs = oldestFailedAtMs;
   }
 }
 
+/**
+ * Return the first of the entries with the lowest value.
+ *
+ * @param {Entry[]} entries
+ * @param {(entry: Entry) => number} valueOf
+ */
+const lowest = (entries, valueOf) => entries.reduce((a, b) => (valueOf(b) < valueOf(a) ? b : a));
+
 /** What one replica concludes from the calls of all its partitions. */
 export class Policy {
-  /** After an outage, each success allows one more concurrent call. */
-  maxCalls = Infinity;
+  /** How many calls may run at once for changes that have failed. */
+  maxRepeats = 1;
   /** @type {Streak | null} */
   #streak = null;
   #hasSucceeded = false;
@@ -82,41 +90,36 @@ export class Policy {
    * @param {number} failures
    */
   #pauseMs(failures) {
-    return this.#retryDelayMs * Math.min(1.5 ** (failures - 1) / 8, 2 ** MAX_DOUBLINGS);
+    return failures && (this.#retryDelayMs * 1.5 ** Math.min(failures - 1, 16)) / 8;
   }
 
   // --- results -----------------------------------------------------------------------------------
 
   /**
-   * Close the breaker.
-   *
    * @param {Call} call
    * @param {Window[]} windows
-   * @param {number} running The number of the replica's calls, including this one.
    */
-  succeed({ batch }, windows, running) {
-    const [streak, first] = [this.#streak, batch[0]];
-    this.maxCalls = (this.isOpen ? running : this.maxCalls) + 1;
+  succeed({ batch, role }, windows) {
+    const [first] = batch;
     this.#streak = null;
     this.#hasSucceeded = true;
+    this.maxRepeats++;
     for (const entry of batch) entry.state = "done";
-    if (streak && streak.untriedProbes.failed > 1) {
-      this.#excuse(windows, Infinity); // unrelated documents have failed too
-    } else if (first.failures && first.batchLimit < first.maxBatch) {
-      this.#excuse(windows, first.failures); // the change was isolated in vain
+    if (first.isRetriedWhole || (role === "retry" && first.maxBatch > 1)) {
+      this.#joinBatches(windows, first.failures + FAILURES_BY_CHANCE);
     }
   }
 
   /**
-   * Blame the destination, except for changes that have failed more than `maxFailures` times.
+   * Leave out what keeps failing, which would take other changes with it.
    *
    * @param {Window[]} windows
    * @param {number} maxFailures
    */
-  #excuse(windows, maxFailures) {
+  #joinBatches(windows, maxFailures) {
     this.#retriesBatches = true;
-    for (const entry of windows.flatMap((it) => it.list())) {
-      if (entry.failures <= maxFailures) entry.retryAtMs = entry.splitSize = entry.batchRetries = 0;
+    for (const it of windows.flatMap((window) => window.list())) {
+      if (it.failures <= maxFailures && it.batchRetries < MAX_BATCH_RETRIES) it.splitSize = 0;
     }
   }
 
@@ -127,21 +130,17 @@ export class Policy {
    * @param {number} nowMs
    */
   fail({ window, batch, beganAtMs, role }, nowMs) {
-    const streak = (this.#streak ??= new Streak(beganAtMs, nowMs));
-    streak.calls++;
-    // Without a window, JetStream's redeliveries already make each partition a serial worker.
-    streak.isOpen ||= streak.calls >= FAILURES_TO_OPEN && window.isPinned;
+    const streak = (this.#streak ??= new Streak(beganAtMs));
+    if (++streak.calls === FAILURES_TO_PACE) {
+      this.maxRepeats = 1;
+      streak.pausedAtMs = nowMs;
+    } else if (role !== "new" && beganAtMs >= streak.pausedAtMs) {
+      streak.pacedCalls++;
+      streak.pausedAtMs = nowMs;
+    }
+    window.mayHaveFailures = true;
     if (batch.length > 1) return this.#failBatch(batch, nowMs);
     const [entry] = batch;
-    if (role === "oldest") {
-      streak.oldestFailedAtMs = nowMs;
-    } else if (role === "probe") {
-      const untried = entry.hasFailed ? [] : [streak.untriedProbes];
-      for (const probes of [streak.allProbes, ...untried]) {
-        probes.failed++;
-        probes.nextAtMs = nowMs + this.#pauseMs(probes.failed);
-      }
-    }
     streak.attempts++;
     entry.failures++;
     entry.state = "failed";
@@ -176,11 +175,11 @@ export class Policy {
   mayBeBroken(entry, nowMs) {
     const streak = this.#streak;
     if (!streak) return false;
-    const isLast = entry.failures >= this.#maxAttempts;
-    const isSerious = isLast || nowMs >= streak.beganAtMs + this.#retryDelayMs;
+    const isLong = nowMs >= streak.beganAtMs + DELAYS_PER_TURN * this.#retryDelayMs;
+    const isSerious = isLong || entry.failures >= this.#maxAttempts;
     const isPersistent = streak.attempts > FAILURES_PER_TURN; // not just a few invalid documents
-    const endsTurn = isPersistent && entry.failures % FAILURES_PER_TURN === 1;
-    return !this.#hasSucceeded || (isSerious && endsTurn);
+    const endsTurn = entry.failures === 1 || streak.attempts % FAILURES_PER_TURN === 1;
+    return !this.#hasSucceeded || (isSerious && isPersistent && endsTurn);
   }
 
   /**
@@ -205,49 +204,44 @@ export class Policy {
     return entry.failures >= this.#maxAttempts && !isSpared;
   }
 
-  // --- the circuit breaker -----------------------------------------------------------------------
+  // --- while nothing succeeds --------------------------------------------------------------------
 
-  get isOpen() {
-    return this.#streak?.isOpen ?? false;
+  /** With `maxAttempts: 1`, there is no retry for which a pause could save a change. */
+  get isPacing() {
+    return (this.#streak?.calls ?? 0) >= FAILURES_TO_PACE && this.#maxAttempts > 1;
   }
 
   /**
-   * Stay cautious if another replica's changes have failed: its outage may continue.
+   * Return when a failed change may be repeated.
    *
-   * @param {Window} window
+   * The pause grows to the change's own backoff, so an outage uses up attempts about as quickly as
+   * in a serial worker, and the change with the fewest failures is due first.
+   *
+   * @param {Entry} entry
+   */
+  dueAtMs({ retryAtMs, failures }) {
+    if (!(this.#streak && this.isPacing)) return retryAtMs;
+    const pauseMs = Math.min(this.#pauseMs(this.#streak.pacedCalls), this.backoffMs(failures));
+    return Math.max(retryAtMs, this.#streak.pausedAtMs + pauseMs);
+  }
+
+  /**
+   * Choose among the failed changes that order allows, which come oldest first.
+   *
+   * @param {Entry[]} failed
    * @param {number} nowMs
    */
-  takeOver(window, nowMs) {
-    if (window.isPinned && window.list().some((it) => it.failures)) {
-      this.#streak ??= new Streak(nowMs);
-      this.#streak.isOpen = true;
+  nextRepeat(failed, nowMs) {
+    const retries = failed.filter((it) => it.role === "retry");
+    let parts = failed.filter((it) => it.role === "part");
+    if (!(this.#streak && this.isPacing)) {
+      retries.sort((a, b) => a.retryAtMs - b.retryAtMs);
+      return lowest([...retries.slice(0, 1), ...parts], (it) => Math.max(it.retryAtMs, nowMs));
     }
-  }
-
-  /**
-   * Return the change that an open breaker lets through next, and from when on. The time is
-   * infinite if a running call has to end first.
-   *
-   * @param {Entry[]} heads The changes that order allows, the oldest first.
-   * @param {Call[]} running
-   * @param {number} nowMs
-   * @returns {[entry: Entry, atMs: number]}
-   */
-  nextTrial([oldest, ...others], running, nowMs) {
-    const streak = this.#streak ?? new Streak(nowMs);
-    const trials = running.filter((it) => it.role !== "regular").map((it) => it.batch[0]);
-    let oldestAtMs = trials.length ? Infinity : oldest.retryAtMs;
-    if (!oldest.failures || oldest.batchLimit > 1) return [oldest, oldestAtMs];
-    oldestAtMs = Math.max(oldestAtMs, streak.oldestFailedAtMs + this.backoffMs(oldest.failures));
-    const candidates = others.filter((it) => it.failures + 1 < this.#maxAttempts);
-    if (!candidates.length || oldestAtMs <= nowMs) return [oldest, oldestAtMs];
     // The newest change is the least likely to belong to the same run of invalid documents.
-    const probe = candidates.reduce((best, it) => (it.failures <= best.failures ? it : best));
-    const probes = probe.hasFailed ? streak.allProbes : streak.untriedProbes;
-    // The first new change doesn't wait for a bad one that takes long to fail.
-    const isFirst = !probe.hasFailed && !probes.failed && trials.every((it) => it.hasFailed);
-    const mayRun = isFirst || !trials.length;
-    const probeAtMs = mayRun ? Math.max(probes.nextAtMs, probe.retryAtMs) : Infinity;
-    return probeAtMs < oldestAtMs ? [probe, probeAtMs] : [oldest, oldestAtMs];
+    parts = this.#retriesBatches ? parts.slice(0, 1) : parts.slice(-1);
+    retries.sort((a, b) => a.failures - b.failures);
+    const inTurn = this.#streak.pacedCalls % 2 ? [...retries, ...parts] : [...parts, ...retries];
+    return lowest(inTurn, (it) => this.dueAtMs(it));
   }
 }

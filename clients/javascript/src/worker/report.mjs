@@ -1,12 +1,12 @@
 // Decides what a replica reports to operators, in the note `mnc.report`. Pure.
 //
-// A consumer's counters don't say which change of a window fails, or whether the change is to blame.
-// `mnc workers skip` trusts this note, so it follows three rules:
+// A consumer's counters don't say which changes of a window fail. The note states three facts, and
+// leaves it to the operator whether the changes or their destination are at fault:
 //
-// 1. A change is *failing* once it has failed alone for 15 seconds, or has ended the worker.
-// 2. Another call's success excuses a change, because an outage may have ended. If the change then
-//    fails again, it is *blamed*, and only the end of an outage excuses it.
-// 3. *All calls fail* if two documents that aren't blamed have failed since the last success.
+// 1. A change is *failing* from 15 seconds after it has first failed alone, until it is settled.
+// 2. It is *overtaken* if another call has succeeded between two of its failures.
+// 3. The replica is *idle* if no call has succeeded for 15 seconds. *All calls fail* if two documents
+//    that aren't overtaken have also failed since the last success.
 
 export const REPORT_NOTE = "mnc.report";
 const RENEW_MS = 30_000;
@@ -31,22 +31,30 @@ const [MAX_LISTED, MAX_TYPE_LENGTH] = [50, 40];
  *   has them all.
  * @property {[number, number] | null} slow The first message and the size of the oldest call that
  *   has outlasted `slowMs`.
+ * @property {string} barrier The operation of the oldest change that no other may pass, or "".
  */
 
 /**
  * @typedef {object} Failure
  * @property {number} partition
  * @property {number} dueAtMs
- * @property {number} successes The replica's successes before the change's latest failure.
+ * @property {number} successes The replica's successes before the change's latest failure;
+ *   infinite if that was elsewhere.
  * @property {string} errorType
- * @property {boolean} isBlamed
+ * @property {boolean} isOvertaken
  */
+
+/** @param {string} name */
+const toWord = (name) => name.replace(/[^\w.]/g, "").slice(0, MAX_TYPE_LENGTH);
 
 /** What one replica knows about the calls of all its partitions. */
 export class Report {
   /** @type {Map<number, Failure>} */
   #failures = new Map();
   #successes = 0;
+  #idleFromMs = -Infinity;
+  #hasEnded = false;
+  #giveUpError = "";
   /** @type {Set<string>} */
   #failedKeys = new Set();
   /** @type {Map<number, number>} By partition, since its last note. */
@@ -54,6 +62,7 @@ export class Report {
   /** @type {Map<number, number>} */
   #writtenAtMs = new Map();
   #limitS;
+  #lastingMs;
 
   /**
    * @param {number} ackWaitMs
@@ -61,18 +70,26 @@ export class Report {
    */
   constructor(ackWaitMs, limitMs) {
     this.intervalMs = Math.min(ackWaitMs, RENEW_MS) / 6;
+    this.#lastingMs = 3 * this.intervalMs;
     this.slowMs = Math.max(ackWaitMs, limitMs);
     this.#limitS = limitMs > MIN_LIMIT_MS && limitMs < Infinity ? Math.ceil(limitMs / 1000) : 0;
   }
 
-  get #allFail() {
-    return this.#failedKeys.size > 1;
+  /** @param {number} nowMs */
+  #allFail(nowMs) {
+    return this.#failedKeys.size > 1 && (this.#hasEnded || nowMs >= this.#idleFromMs);
   }
 
-  /** @param {number[]} seqs */
-  succeed(seqs) {
+  /**
+   * @param {number[]} seqs
+   * @param {number} nowMs
+   */
+  succeed(seqs, nowMs) {
     for (const seq of seqs) this.#failures.delete(seq);
-    if (this.#allFail) for (const failure of this.#failures.values()) failure.isBlamed = false;
+    if (this.#allFail(nowMs)) {
+      for (const it of this.#failures.values()) it.isOvertaken = false; // that was before the outage
+    }
+    this.#idleFromMs = nowMs + this.#lastingMs;
     this.#successes++;
     this.#failedKeys.clear();
   }
@@ -88,15 +105,33 @@ export class Report {
    */
   fail(partition, seq, key, errorType, nowMs) {
     const [earlier, successes] = [this.#failures.get(seq), this.#successes];
-    const isBlamed = !!earlier && (earlier.isBlamed || earlier.successes < successes);
+    const isOvertaken = !!earlier && (earlier.isOvertaken || earlier.successes < successes);
     this.#failures.set(seq, {
       partition,
-      dueAtMs: earlier?.dueAtMs ?? nowMs + 3 * this.intervalMs,
+      dueAtMs: earlier?.dueAtMs ?? nowMs + this.#lastingMs,
       successes,
-      errorType: errorType.replace(/[^\w.]/g, "").slice(0, MAX_TYPE_LENGTH) || "Error",
-      isBlamed,
+      errorType: toWord(errorType) || "Error",
+      isOvertaken,
     });
-    if (!isBlamed && !this.#allFail) this.#failedKeys.add(key);
+    if (!isOvertaken && this.#failedKeys.size < 2) this.#failedKeys.add(key);
+  }
+
+  /**
+   * Keep counting the changes that the previous replica has reported.
+   *
+   * @param {number} partition
+   * @param {number[]} failedSeqs
+   * @param {string} note
+   */
+  inherit(partition, failedSeqs, note) {
+    const words = [...note.matchAll(/\bw?(\d+)=(\S+)/g)];
+    const listed = new Map(words.map(([, seq, type]) => [Number(seq), type]));
+    const inherited = { partition, dueAtMs: -Infinity, successes: Infinity, isOvertaken: false };
+    for (const seq of failedSeqs) {
+      if (!this.#failures.has(seq) && (listed.has(seq) || note.includes(" more="))) {
+        this.#failures.set(seq, { ...inherited, errorType: listed.get(seq) ?? "unknown" });
+      }
+    }
   }
 
   /**
@@ -112,8 +147,11 @@ export class Report {
    * Report a failed change at once, because it ends the worker.
    *
    * @param {number} seq
+   * @param {string} giveUpError The type of what `onGiveUp` has thrown, or "".
    */
-  endWith(seq) {
+  endWith(seq, giveUpError) {
+    this.#hasEnded = true;
+    this.#giveUpError = toWord(giveUpError);
     const failure = this.#failures.get(seq);
     if (failure) failure.dueAtMs = -Infinity;
   }
@@ -164,7 +202,10 @@ export class Report {
     const words = this.#limitS ? [`limit=${this.#limitS}`] : [];
     if (givenUp) words.push(`given_up=${givenUp}`);
     const trouble = this.#trouble(view, nowMs);
-    if (!trouble.length) return words.join(" ");
+    if (!trouble.length) {
+      const isTakingOver = view.pin && view.unacknowledged && !view.held;
+      return isTakingOver && !this.#givenUp.has(view.partition) ? view.note : words.join(" ");
+    }
     const text = [...words, ...trouble, `pin=${view.pin}`, "at="].join(" ");
     const isRecent = nowMs < (this.#writtenAtMs.get(view.partition) ?? -Infinity) + RENEW_MS;
     if (isRecent && view.note.startsWith(text)) return view.note;
@@ -183,18 +224,33 @@ export class Report {
    * @param {View} view
    * @param {number} nowMs
    */
-  #trouble({ partition, slow }, nowMs) {
-    const failing = [...this.#failures]
-      .filter(([, it]) => it.partition === partition && it.dueAtMs <= nowMs)
-      .filter(([, it]) => it.isBlamed || it.successes === this.#successes)
-      .sort(([a], [b]) => a - b);
-    const words = failing.slice(0, MAX_LISTED).map(([seq, it]) => `${seq}=${it.errorType}`);
-    if (failing.length > MAX_LISTED) words.push(`more=${failing.length - MAX_LISTED}`);
-    const unsure = failing.filter(([, it]) => !it.isBlamed).at(-1);
-    if (failing.length && this.#allFail) words.push("all_fail=1");
-    else if (unsure) words.push(`unsure=${unsure[0]}`);
+  #trouble({ partition, slow, barrier }, nowMs) {
+    const due = [...this.#failures].filter(([, it]) => it.dueAtMs <= nowMs);
+    const own = due.filter(([, it]) => it.partition === partition).sort(([a], [b]) => a - b);
+    const words = own.length ? this.#failing(own, nowMs) : [];
     if (slow) words.push(`slow=${slow[0]} batch=${slow[1]}`);
+    if (barrier && (due.length || slow)) words.push(`barrier=${toWord(barrier)}`);
     return words;
+  }
+
+  /**
+   * @param {[number, Failure][]} failing
+   * @param {number} nowMs
+   */
+  #failing(failing, nowMs) {
+    const isIdle = nowMs >= this.#idleFromMs;
+    const words = [];
+    let unsureSeq = 0;
+    for (const [seq, it] of failing.slice(0, MAX_LISTED)) {
+      const isCurrent = it.successes === this.#successes && (isIdle || this.#hasEnded);
+      words.push(`${it.isOvertaken || isCurrent ? "" : "w"}${seq}=${it.errorType}`);
+      if (isCurrent && !it.isOvertaken) unsureSeq = seq;
+    }
+    if (failing.length > MAX_LISTED) words.push(`more=${failing.length - MAX_LISTED}`);
+    if (this.#allFail(nowMs)) words.push("all_fail=1");
+    else if (unsureSeq) words.push(`unsure=${unsureSeq}`);
+    if (this.#giveUpError) words.push(`on_give_up=${this.#giveUpError}`);
+    return [...words, `idle=${Number(isIdle)}`];
   }
 }
 

@@ -27,6 +27,18 @@ export async function keepReporting(replica) {
 }
 
 /**
+ * Examine a window that has just become complete.
+ *
+ * @param {Replica} replica
+ * @param {number} number
+ * @param {ConsumerState} state
+ */
+export function inheritReport({ partitions, report }, number, { metadata }) {
+  const seqs = partitions[number].window.list().flatMap((it) => (it.failures ? it.seq : []));
+  report.inherit(number, seqs, metadata[REPORT_NOTE] ?? "");
+}
+
+/**
  * Write a partition's last note, at a shutdown.
  *
  * @param {Replica} replica
@@ -72,5 +84,6 @@ function toView({ partitions, report }, number, state) {
     ownPin: window.pin,
     held: window.mode === "complete" ? window.entries : null,
     slow: slow ? [slow.batch[0].seq, slow.batch.length] : null,
+    barrier: window.list().find((it) => !it.key)?.change.operation ?? "",
   };
 }

@@ -1,16 +1,24 @@
 // Chooses the next calls of the handler, within one replica's concurrency. Pure.
-
-import { inStreamOrder } from "./entry.mjs";
+//
+// Changes that haven't failed alone go first, the oldest first. Retries get one call ahead of them, so
+// that they don't starve, and at most half of the concurrency, so that slow failures leave room for
+// the next new change. Without a pin, JetStream times the retries, so each delivery starts at once.
 
 /** @import { Entry } from "./entry.mjs" */
 /** @import { Call, Policy } from "./policy.mjs" */
 /** @import { Window } from "./window.mjs" */
 
+/**
+ * Each batch must be started before the next is chosen.
+ *
+ * @typedef {Generator<{window: Window, batch: Entry[]}>} Batches
+ */
+
 /** The running calls of all partitions. */
 export class Scheduler {
   /** @type {Set<Call>} */
   running = new Set();
-  /** When a batch or a trial that `start` has held back is due. */
+  /** When a batch or a retry that `start` has held back is due. */
   wakeAtMs = Infinity;
   #policy;
   #concurrency;
@@ -31,7 +39,7 @@ export class Scheduler {
   }
 
   /**
-   * Return as many new calls as the order and the policy allow, the oldest first.
+   * Return as many new calls as the order and the policy allow.
    *
    * @param {Window[]} windows
    * @param {number} nowMs
@@ -41,24 +49,16 @@ export class Scheduler {
     this.wakeAtMs = Infinity;
     windows = windows.filter((it) => it.size && it.mayStart(nowMs));
     if (!windows.length) return [];
-    const calls = [...this.running].filter((it) => !it.isAtBarrier);
-    // A call that has lasted this long neither kills the process nor tests the destination.
-    const recent = calls.filter((it) => nowMs < it.beganAtMs + this.#ackWaitMs);
-    if (calls.length >= this.#concurrency || recent.some((it) => it.batch[0].suspicion)) return [];
-    if (this.#policy.isOpen) return this.#startTrial(windows, recent, nowMs);
-    const free = Math.min(this.#concurrency - calls.length, this.#policy.maxCalls - recent.length);
-    let ready = windows.map((window) => ({ window, batch: this.#nextBatch(window, nowMs) }));
+    const free = this.#concurrency - [...this.running].filter((it) => !it.isAtBarrier).length;
+    if (free <= 0 || this.#recent(nowMs).some((it) => it.batch[0].suspicion)) return [];
     const started = [];
-    while (started.length < free) {
-      ready = ready.filter((it) => it.batch.length);
-      if (!ready.length) break;
-      const oldest = ready.reduce((a, b) => (a.batch[0].seq <= b.batch[0].seq ? a : b));
-      const { window, batch } = oldest;
-      if (batch[0].suspicion) {
-        return recent.length || started.length ? started : [this.#begin(window, batch, nowMs)];
-      }
-      started.push(this.#begin(window, batch, nowMs));
-      if (started.length < free) oldest.batch = this.#nextBatch(window, nowMs);
+    for (const { window, batch } of this.#batches(windows, nowMs)) {
+      const { suspicion, role, isShared } = batch[0];
+      if (suspicion && this.#recent(nowMs).length) break;
+      for (const entry of batch) entry.state = "running";
+      const call = { window, batch, beganAtMs: nowMs, role, isAtBarrier: isShared };
+      this.running.add(call);
+      if (started.push(call) === free || suspicion) break;
     }
     return started;
   }
@@ -70,24 +70,57 @@ export class Scheduler {
   }
 
   /**
-   * @param {Window[]} windows
-   * @param {Call[]} recent
+   * A call that has outlasted `ack_wait` neither kills the process nor tests anything.
+   *
    * @param {number} nowMs
    */
-  #startTrial(windows, recent, nowMs) {
-    const heads = inStreamOrder(windows.flatMap((it) => [...it.heads()]));
-    if (!heads.length) return [];
-    const [entry, atMs] = this.#policy.nextTrial(heads, recent, nowMs);
-    if (atMs > nowMs) {
-      this.wakeAtMs = atMs;
-      return [];
+  #recent(nowMs) {
+    const sinceMs = nowMs - this.#ackWaitMs;
+    return [...this.running].filter((it) => it.beganAtMs > sinceMs && !it.isAtBarrier);
+  }
+
+  /** @param {number} nowMs */
+  #mayRepeat(nowMs) {
+    return this.#recent(nowMs).filter((it) => it.role !== "new").length < this.#policy.maxRepeats;
+  }
+
+  /**
+   * @param {number} atMs
+   * @param {number} nowMs
+   */
+  #isDue(atMs, nowMs) {
+    if (atMs > nowMs) this.wakeAtMs = Math.min(this.wakeAtMs, atMs);
+    return atMs <= nowMs;
+  }
+
+  /**
+   * @param {Window[]} windows
+   * @param {number} nowMs
+   * @returns {Batches}
+   */
+  *#batches(windows, nowMs) {
+    const failed = windows.flatMap((it) => it.failedHeads());
+    yield* this.#repeats(windows, failed, 1, nowMs);
+    // Under a rate limit, new changes wait to share a call with a batch that is retried.
+    if (!(this.#policy.isPacing && failed.some((it) => it.isRetriedWhole))) {
+      yield* this.#firstAttempts(windows, nowMs);
     }
-    const isOldest = entry === heads[0];
-    const window = /** @type {Window} */ (windows.find((it) => it.holds(entry)));
-    const batch = isOldest ? this.#nextBatch(window, nowMs) : [entry];
-    if (!batch.length || (entry.suspicion && recent.length)) return [];
-    this.wakeAtMs = nowMs; // the first probe may run beside this call
-    return [this.#begin(window, batch, nowMs, isOldest ? "oldest" : "probe")];
+    yield* this.#repeats(windows, failed, Math.ceil(this.#concurrency / 2), nowMs);
+  }
+
+  /**
+   * @param {Window[]} windows
+   * @param {number} nowMs
+   * @returns {Batches}
+   */
+  *#firstAttempts(windows, nowMs) {
+    for (;;) {
+      const all = windows.map((window) => ({ window, batch: this.#nextBatch(window, nowMs) }));
+      const ready = all.filter((it) => it.batch.length);
+      if (!ready.length) return;
+      yield ready.reduce((a, b) => (a.batch[0].seq <= b.batch[0].seq ? a : b));
+      windows = ready.map((it) => it.window);
+    }
   }
 
   /**
@@ -95,24 +128,34 @@ export class Scheduler {
    * @param {number} nowMs
    */
   #nextBatch(window, nowMs) {
-    const batch = window.nextBatch(nowMs);
-    if (!window.isPinned || !batch.length || batch.length >= batch[0].batchLimit) return batch;
-    const dueAtMs = batch[0].receivedAtMs + this.#batchWaitMs;
-    if (dueAtMs <= nowMs) return batch;
-    this.wakeAtMs = Math.min(this.wakeAtMs, dueAtMs);
-    return [];
+    if (!window.isPinned) return window.nextBatch(nowMs, ["new", "part", "retry"]);
+    const takesParts = window.mayHaveFailures && !this.#policy.isPacing && this.#mayRepeat(nowMs);
+    const batch = window.nextBatch(nowMs, takesParts ? ["new", "part"] : ["new"]);
+    const isFilling = batch.length && batch.length < batch[0].batchLimit;
+    return isFilling && !this.#isDue(batch[0].receivedAtMs + this.#batchWaitMs, nowMs) ? [] : batch;
   }
 
   /**
-   * @param {Window} window
-   * @param {Entry[]} batch
+   * Yield what has failed and is due, until `limit` retries are running.
+   *
+   * @param {Window[]} windows
+   * @param {Entry[]} failed
+   * @param {number} limit
    * @param {number} nowMs
-   * @param {Call["role"]} role
+   * @returns {Batches}
    */
-  #begin(window, batch, nowMs, role = "regular") {
-    for (const entry of batch) entry.state = "running";
-    const call = { window, batch, beganAtMs: nowMs, role, isAtBarrier: batch[0].isShared };
-    this.running.add(call);
-    return call;
+  *#repeats(windows, failed, limit, nowMs) {
+    const policy = this.#policy;
+    while ((failed = failed.filter((it) => it.state === "waiting")).length) {
+      const retries = [...this.running].filter((it) => it.role === "retry");
+      if (retries.length >= limit || !this.#mayRepeat(nowMs)) return;
+      const entry = policy.nextRepeat(failed, nowMs);
+      if (!this.#isDue(policy.dueAtMs(entry), nowMs)) return;
+      const window = /** @type {Window} */ (windows.find((it) => it.holds(entry)));
+      // While nothing succeeds, a single change is likelier to succeed than half of a batch.
+      const isAlone = entry.role === "retry" || (policy.isPacing && entry.splitSize);
+      const batch = isAlone ? [entry] : window.nextBatch(nowMs, ["new", "part"], entry.seq);
+      yield { window, batch };
+    }
   }
 }

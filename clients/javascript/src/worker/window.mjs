@@ -20,7 +20,7 @@ import { PIN_MS } from "./consumer.mjs";
 import { inStreamOrder } from "./entry.mjs";
 
 /** @import { ConsumerState } from "./consumer.mjs" */
-/** @import { Entry } from "./entry.mjs" */
+/** @import { Entry, Role } from "./entry.mjs" */
 
 /** The sequence numbers of missed deliveries are unknown, so a recall names all candidates. */
 const MAX_RECALLED = 50_000;
@@ -61,6 +61,8 @@ export class Window {
   /** @type {Map<number, Entry>} */
   entries = new Map();
   sizeBytes = 0;
+  /** Spares a healthy worker the search for failed changes. */
+  mayHaveFailures = false;
   /** @type {"collecting" | "complete" | "draining" | "reclaiming"} */
   mode = "collecting";
   /** Whether the consumer may deliver several messages at once, to its pinned replica. */
@@ -366,28 +368,35 @@ export class Window {
 
   // --- order -------------------------------------------------------------------------------------
 
-  /** Yield the waiting changes that no earlier change holds up, regardless of any backoff. */
-  *heads() {
+  /** Return the failed changes that wait for nothing but their backoff; none without a pin. */
+  failedHeads() {
+    if (!(this.mayHaveFailures && this.isPinned)) return [];
+    const heads = [];
     const seen = new Set();
     for (const entry of this.entries.values()) {
-      if (entry.state === "waiting" && (entry.key ? !entry.isAmong(seen) : !seen.size)) yield entry;
-      if (!entry.key || !this.#isKeyed) return;
+      const hasFailed = entry.state === "waiting" && entry.role !== "new";
+      if (hasFailed && (entry.key ? !entry.isAmong(seen) : !seen.size)) heads.push(entry);
+      if (!entry.key || !this.#isKeyed) break;
       entry.addTo(seen);
     }
+    this.mayHaveFailures = this.list().some((it) => it.role !== "new");
+    return heads;
   }
 
   /**
-   * Return the oldest changes that one call of the handler may take, if `mayStart`.
+   * Return the oldest changes with these roles that one call may take, if `mayStart`.
    *
    * @param {number} nowMs
+   * @param {Role[]} roles
    * @returns {Entry[]}
    */
-  nextBatch(nowMs) {
+  nextBatch(nowMs, roles, fromSeq = 0) {
     const batch = [];
     const blocked = new Set();
     let limit = Infinity;
     for (const entry of this.entries.values()) {
-      const isReady = entry.state === "waiting" && entry.retryAtMs <= nowMs;
+      const isDue = entry.state === "waiting" && entry.retryAtMs <= nowMs;
+      const isReady = isDue && entry.seq >= fromSeq && roles.includes(entry.role);
       if (!entry.key) return isReady && !batch.length && !blocked.size ? [entry] : batch;
       if (isReady && !entry.isAmong(blocked) && batch.length < entry.batchLimit) {
         limit = Math.min(limit, entry.batchLimit);

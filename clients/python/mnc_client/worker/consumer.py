@@ -44,6 +44,7 @@ class ConsumerState(NamedTuple):
     pin: str
     """The id of the pinned replica's pulls; empty if no replica is pinned."""
     server_time: str = ""
+    created: str = ""
 
     @classmethod
     def of(cls, info: Mapping[str, Any]) -> ConsumerState:
@@ -57,6 +58,7 @@ class ConsumerState(NamedTuple):
             info["num_waiting"],
             (info.get("priority_groups") or [{}])[0].get("pinned_client_id", ""),
             info.get("ts", ""),
+            info["created"],
         )
 
     @property

@@ -8,6 +8,9 @@ from typing import Literal
 from ..change import Change
 from ..delivery import Delivery
 
+Role = Literal["new", "part", "retry"]
+"""Whether a change is untried, has failed and may be part of a batch, or must be retried alone."""
+
 
 @dataclass(slots=True, eq=False)
 class Entry:
@@ -60,9 +63,15 @@ class Entry:
         return self.failures + self.crashes
 
     @property
-    def has_failed(self) -> bool:
-        """Whether the change has failed, alone or in a batch that was split."""
-        return bool(self.failures or self.split_size)
+    def role(self) -> Role:
+        if self.failures and self.batch_limit == 1:
+            return "retry"
+        return "part" if self.failures or self.split_size or self.batch_retries else "new"
+
+    @property
+    def is_retried_whole(self) -> bool:
+        """Whether the change's batch has failed, and hasn't been split."""
+        return self.batch_retries > 0 and not self.split_size
 
     @property
     def batch_limit(self) -> int:

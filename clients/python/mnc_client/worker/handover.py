@@ -1,9 +1,10 @@
 """Carry each change's attempts from one replica to the next, in the consumer's metadata. Pure.
 
 JetStream only counts deliveries, which a deploy raises just as a crash does. So a replica that
-returns messages leaves a note, such as `7-950:2 12=3`: two deliveries of the messages 7 to 950 have
-ended in a handover, and message 12 has failed three times. Both numbers only grow, so the highest
-applies. A delivery that the note doesn't explain has ended in a crash.
+returns messages leaves a note, such as `7-950:2 12=3+4`: two deliveries of the messages 7 to 950
+have ended in a handover, and message 12 has failed three times and has four seconds of backoff
+left. The counts only grow, so the highest applies. A delivery that the note doesn't explain has
+ended in a crash.
 
 A change that kills the process shares its crashes with the whole window. So a *suspect* runs alone,
 while a second note names it. A replica that finds that note knows the *culprit*.
@@ -11,10 +12,11 @@ while a second note names it. A replica that finds that note knows the *culprit*
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Iterable, Mapping
 from itertools import groupby, islice
-from typing import Final
+from typing import Final, NamedTuple
 
 from .entry import Entry
 from .progress import NOTE as PROGRESS_NOTE
@@ -25,10 +27,16 @@ SUSPECT_NOTE: Final = "mnc.suspect"
 _MAX_RANGES, _MAX_FAILURES = 50, 1000
 
 
-def _parse(metadata: Mapping[str, str]) -> tuple[list[tuple[int, int, int]], dict[int, int]]:
+class _Failed(NamedTuple):
+    times: int = 0
+    wait_s: int = 0
+
+
+def _parse(metadata: Mapping[str, str]) -> tuple[list[tuple[int, int, int]], dict[int, _Failed]]:
     text = metadata.get(NOTE, "")
     ranges = re.findall("([0-9]+)-([0-9]+):([0-9]+)", text)
-    failures = {int(seq): int(count) for seq, count in re.findall("([0-9]+)=([0-9]+)", text)}
+    words = re.findall(r"([0-9]+)=([0-9]+)\+?([0-9]*)", text)
+    failures = {int(seq): _Failed(int(times), int(wait_s or 0)) for seq, times, wait_s in words}
     return [(int(first), int(last), int(count)) for first, last, count in ranges], failures
 
 
@@ -41,21 +49,35 @@ def inherit(window: Window, metadata: Mapping[str, str]) -> None:
             unexplained = max(entry.earlier_deliveries - handovers, 0)
             # Without a window, each failure is a redelivery, and leaves no note.
             entry.crashes = unexplained if window.is_pinned else 0
-            entry.failures = failures.get(seq, 0) + unexplained - entry.crashes
+            times, wait_s = failures.get(seq, _Failed())
+            entry.failures = times + unexplained - entry.crashes
             entry.split_size = 1 if entry.failures else 0
+            entry.retry_at_s = entry.received_at_s + wait_s if wait_s and window.is_pinned else 0
+            window.may_have_failures |= entry.failures > 0
 
 
-def to_note(entries: Iterable[Entry], metadata: Mapping[str, str], acknowledged_seq: int) -> str:
-    """Return the note for returning these entries, with what still applies of the previous one."""
+def to_note(
+    entries: Iterable[Entry], metadata: Mapping[str, str], acknowledged_seq: int, now_s: float
+) -> str:
+    """Return the note for returning these entries, with what still applies of the previous one.
+
+    At a shutdown, `now_s` is infinite: that ends every backoff, because a deploy may bring the fix.
+    """
     earlier, failures = _parse(metadata)
     entries, ranges = sorted(entries, key=lambda it: it.delivery.seq), []
     for handovers, group in groupby(entries, lambda it: max(it.delivery.attempt - it.crashes, 0)):
         seqs = [it.delivery.seq for it in group]
         ranges.append((seqs[0], seqs[-1], handovers))
     for entry in entries:
-        failures[entry.delivery.seq] = max(entry.failures, failures.get(entry.delivery.seq, 0))
+        if entry.failures >= failures.get(entry.delivery.seq, _Failed(1)).times:
+            wait_s = math.ceil(max(entry.retry_at_s - now_s, 0))
+            failures[entry.delivery.seq] = _Failed(entry.failures, wait_s)
     spans = [f"{a}-{b}:{count}" for a, b, count in ranges + earlier if b > acknowledged_seq]
-    counts = [f"{seq}={n}" for seq, n in sorted(failures.items()) if n and seq > acknowledged_seq]
+    counts = [
+        f"{seq}={times}" + (f"+{wait_s}" if wait_s else "")
+        for seq, (times, wait_s) in sorted(failures.items())
+        if seq > acknowledged_seq
+    ]
     return " ".join(spans[:_MAX_RANGES] + counts[:_MAX_FAILURES])
 
 

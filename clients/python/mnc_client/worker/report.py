@@ -1,12 +1,12 @@
 """Decide what a replica reports to operators, in the note `mnc.report`. Pure.
 
-A consumer's counters don't say which change of a window fails, or whether the change is to blame.
-`mnc workers skip` trusts this note, so it follows three rules:
+A consumer's counters don't say which changes of a window fail. The note states three facts, and
+leaves it to the operator whether the changes or their destination are at fault:
 
-1. A change is *failing* once it has failed alone for 15 seconds, or has ended the worker.
-2. Another call's success excuses a change, because an outage may have ended. If the change then
-   fails again, it is *blamed*, and only the end of an outage excuses it.
-3. *All calls fail* if two documents that aren't blamed have failed since the last success.
+1. A change is *failing* from 15 seconds after it has first failed alone, until it is settled.
+2. It is *overtaken* if another call has succeeded between two of its failures.
+3. The replica is *idle* if no call has succeeded for 15 seconds. *All calls fail* if two documents
+   that aren't overtaken have also failed since the last success.
 
 docs/worker-design.md has the format.
 """
@@ -16,7 +16,7 @@ from __future__ import annotations
 import math
 import re
 from collections import Counter
-from collections.abc import Container, Iterable
+from collections.abc import Container, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
@@ -44,16 +44,22 @@ class View(NamedTuple):
     """The unacknowledged messages, if this replica has them all."""
     slow: tuple[int, int] | None
     """The first message and the size of the oldest call that has outlasted `Report.slow_s`."""
+    barrier: str
+    """The operation of the oldest change that no other may pass; empty if there is none."""
 
 
 @dataclass(slots=True)
 class _Failure:
     partition: int
     due_at_s: float
-    successes: int
-    """The replica's successes before the change's latest failure."""
+    successes: float
+    """The replica's successes before the change's latest failure; infinite if inherited."""
     error_type: str = ""
-    is_blamed: bool = False
+    is_overtaken: bool = False
+
+
+def _word(name: str) -> str:
+    return re.sub("[^A-Za-z0-9_.]", "", name)[:_MAX_TYPE_LENGTH]
 
 
 class Report:
@@ -62,43 +68,52 @@ class Report:
     def __init__(self, ack_wait_s: float, limit_s: float) -> None:
         """`limit_s` is how long a change may wait for its batch and for its call."""
         self.interval_s = min(ack_wait_s, _RENEW_S) / 6
+        self._lasting_s = 3 * self.interval_s
         self.slow_s = max(ack_wait_s, limit_s)
         self._limit_s = math.ceil(limit_s) if _MIN_LIMIT_S < limit_s < math.inf else 0
         self._failures: dict[int, _Failure] = {}
-        self._successes = 0
+        self._successes, self._idle_from_s = 0, -math.inf
+        self._has_ended, self._give_up_error = False, ""
         self._failed_keys: set[str] = set()
         self._given_up = Counter[int]()
         """By partition, since its last note."""
         self._written_at_s: dict[int, float] = {}
 
-    @property
-    def _all_fail(self) -> bool:
-        return len(self._failed_keys) > 1
+    def _all_fail(self, now_s: float) -> bool:
+        return len(self._failed_keys) > 1 and (self._has_ended or now_s >= self._idle_from_s)
 
-    def succeed(self, seqs: Iterable[int]) -> None:
+    def succeed(self, seqs: Iterable[int], now_s: float) -> None:
         for seq in seqs if self._failures else ():
             self._failures.pop(seq, None)
-        for failure in self._failures.values() if self._all_fail else ():
-            failure.is_blamed = False
-        self._successes += 1
+        for failure in self._failures.values() if self._all_fail(now_s) else ():
+            failure.is_overtaken = False  # that was before the outage
+        self._successes, self._idle_from_s = self._successes + 1, now_s + self._lasting_s
         self._failed_keys.clear()
 
     def fail(self, partition: int, seq: int, key: str, error_type: str, now_s: float) -> None:
         """Count the failure of a change that has run alone."""
-        first = _Failure(partition, now_s + 3 * self.interval_s, self._successes)
+        first = _Failure(partition, now_s + self._lasting_s, self._successes)
         failure = self._failures.setdefault(seq, first)
-        failure.is_blamed |= failure.successes < self._successes
-        failure.successes = self._successes
-        failure.error_type = re.sub("[^A-Za-z0-9_.]", "", error_type)[:_MAX_TYPE_LENGTH] or "Error"
-        if not (failure.is_blamed or self._all_fail):
+        failure.is_overtaken |= failure.successes < self._successes
+        failure.successes, failure.error_type = self._successes, _word(error_type) or "Error"
+        if not (failure.is_overtaken or len(self._failed_keys) > 1):
             self._failed_keys.add(key)
+
+    def inherit(self, partition: int, failed_seqs: Iterable[int], note: str) -> None:
+        """Keep counting the changes that the previous replica has reported."""
+        listed = {int(seq): it for seq, it in re.findall(r"\bw?([0-9]+)=(\S+)", note)}
+        for seq in failed_seqs:
+            if seq in listed or " more=" in note:
+                inherited = _Failure(partition, -math.inf, math.inf, listed.get(seq, "unknown"))
+                self._failures.setdefault(seq, inherited)
 
     def give_up(self, partition: int, seq: int) -> None:
         self._failures.pop(seq, None)
         self._given_up[partition] += 1
 
-    def end_with(self, seq: int) -> None:
-        """Report a failed change at once, because it ends the worker."""
+    def end_with(self, seq: int, give_up_error: str) -> None:
+        """Report at once a change that ends the worker, and the type of `on_give_up`'s error."""
+        self._has_ended, self._give_up_error = True, _word(give_up_error)
         if failure := self._failures.get(seq):
             failure.due_at_s = -math.inf
 
@@ -117,7 +132,7 @@ class Report:
 
     def _compose(self, view: View, now_s: float) -> str:
         self._forget_settled(view)
-        given_up = self._given_up[view.partition]
+        given_up = newly_given_up = self._given_up[view.partition]
         # An update replaces all notes, so stay out of the way of the replica that has the changes.
         is_owner = view.own_delivery >= view.deliveries or "" != view.pin == view.own_pin
         if not (is_owner or (given_up and not view.unacknowledged)):
@@ -127,7 +142,8 @@ class Report:
         words = [f"limit={self._limit_s}"] if self._limit_s else []
         words += [f"given_up={given_up}"] if given_up else []
         if not (trouble := self._trouble(view, now_s)):
-            return " ".join(words)
+            is_taking_over = view.pin and view.unacknowledged and view.held is None
+            return view.note if is_taking_over and not newly_given_up else " ".join(words)
         text = " ".join([*words, *trouble, f"pin={view.pin}", "at="])
         is_recent = now_s < self._written_at_s.get(view.partition, -math.inf) + _RENEW_S
         if is_recent and view.note.startswith(text):
@@ -141,20 +157,25 @@ class Report:
                 del self._failures[seq]
 
     def _trouble(self, view: View, now_s: float) -> list[str]:
-        failing = [
-            (seq, it)
-            for seq, it in sorted(self._failures.items())
-            if it.partition == view.partition
-            and it.due_at_s <= now_s
-            and (it.is_blamed or it.successes == self._successes)
-        ]
-        words = [f"{seq}={it.error_type}" for seq, it in failing[:_MAX_LISTED]]
-        if len(failing) > _MAX_LISTED:
-            words.append(f"more={len(failing) - _MAX_LISTED}")
-        if failing and self._all_fail:
-            words.append("all_fail=1")
-        else:
-            words += [f"unsure={seq}" for seq, it in failing if not it.is_blamed][-1:]
+        due = [it for it in sorted(self._failures.items()) if it[1].due_at_s <= now_s]
+        own = [it for it in due if it[1].partition == view.partition]
+        words = self._failing(own, now_s) if own else []
         if view.slow:
             words.append(f"slow={view.slow[0]} batch={view.slow[1]}")
+        if view.barrier and (due or view.slow):
+            words.append(f"barrier={_word(view.barrier)}")
         return words
+
+    def _failing(self, failing: Sequence[tuple[int, _Failure]], now_s: float) -> list[str]:
+        is_idle, words, unsure = now_s >= self._idle_from_s, [], []
+        for seq, it in failing[:_MAX_LISTED]:
+            is_current = it.successes == self._successes and (is_idle or self._has_ended)
+            words.append(f"{'' if it.is_overtaken or is_current else 'w'}{seq}={it.error_type}")
+            if is_current and not it.is_overtaken:
+                unsure = [f"unsure={seq}"]
+        if len(failing) > _MAX_LISTED:
+            words.append(f"more={len(failing) - _MAX_LISTED}")
+        words += ["all_fail=1"] if self._all_fail(now_s) else unsure
+        if self._give_up_error:
+            words.append(f"on_give_up={self._give_up_error}")
+        return [*words, f"idle={is_idle:d}"]

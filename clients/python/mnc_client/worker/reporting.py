@@ -19,6 +19,11 @@ class Reporter:
         self._report, self._consumer = replica.report, replica.group.consumers[number]
         self._number, self._window, self._attempts = number, window, attempts
 
+    def inherit(self, state: ConsumerState) -> None:
+        """Examine a window that has just become complete."""
+        failed = [seq for seq, it in self._window.entries.items() if it.failures]
+        self._report.inherit(self._number, failed, state.metadata.get(NOTE, ""))
+
     def is_due(self, state: ConsumerState) -> bool:
         return self._report.is_due(self._view(state), time.monotonic())
 
@@ -37,6 +42,7 @@ class Reporter:
     def _view(self, state: ConsumerState) -> View:
         window, calls = self._window, self._attempts.slow_calls(self._report.slow_s)
         slow = (it.batch for it in calls if not it.is_at_barrier)
+        barriers = (it for it in window.entries.values() if not it.key)
         return View(
             partition=self._number,
             note=state.metadata.get(NOTE, ""),
@@ -49,4 +55,5 @@ class Reporter:
             own_pin=window.pin,
             held=window.entries if window.mode == "complete" else None,
             slow=next(((it[0].delivery.seq, len(it)) for it in slow), None),
+            barrier=next((it.change.operation for it in barriers), ""),
         )

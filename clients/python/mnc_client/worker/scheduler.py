@@ -1,14 +1,21 @@
-"""Choose the next calls of the handler, within one replica's concurrency. Pure."""
+"""Choose the next calls of the handler, within one replica's concurrency. Pure.
+
+Changes that haven't failed alone go first, the oldest first. Retries get one call ahead of them, so
+that they don't starve, and at most half of the concurrency, so that slow failures leave room for
+the next new change. Without a pin, JetStream times the retries, so each delivery starts at once.
+"""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
-from typing import Literal
+from collections.abc import Iterator, Sequence
 
 from .entry import Entry
 from .policy import Call, Policy
 from .window import Window
+
+_Batches = Iterator[tuple[Window, list[Entry]]]
+"""Each batch must be started before the next is chosen."""
 
 
 class Scheduler:
@@ -21,31 +28,26 @@ class Scheduler:
         self._batch_wait_s, self._ack_wait_s = batch_wait_s, ack_wait_s
         self.running: set[Call] = set()
         self.wake_at_s = math.inf
-        """When a batch or a trial that `start` has held back is due."""
+        """When a batch or a retry that `start` has held back is due."""
 
     def start(self, windows: Sequence[Window], now_s: float) -> list[Call]:
-        """Return as many new calls as the order and the policy allow, the oldest first."""
+        """Return as many new calls as the order and the policy allow."""
         self.wake_at_s = math.inf
-        if not (windows := [it for it in windows if it.may_start(now_s)]):
+        windows = [it for it in windows if it.may_start(now_s)]
+        free = self._concurrency - sum(not it.is_at_barrier for it in self.running)
+        if not windows or free <= 0 or any(it.batch[0].suspicion for it in self._recent(now_s)):
             return []
-        calls = [it for it in self.running if not it.is_at_barrier]
-        # A call that has lasted this long neither kills the process nor tests the destination.
-        recent = [it for it in calls if now_s < it.began_at_s + self._ack_wait_s]
-        if len(calls) >= self._concurrency or any(it.batch[0].suspicion for it in recent):
-            return []
-        if self._policy.is_open:
-            return self._start_trial(windows, recent, now_s)
-        free = min(self._concurrency - len(calls), self._policy.max_calls - len(recent))
-        ready = {it: batch for it in windows if (batch := self._next_batch(it, now_s))}
         started: list[Call] = []
-        while ready and len(started) < free:
-            window = min(ready, key=lambda it: ready[it][0].delivery.seq)
-            batch = ready.pop(window)
-            if batch[0].suspicion:
-                return started if recent or started else [self._begin(window, batch, now_s)]
-            started.append(self._begin(window, batch, now_s))
-            if len(started) < free and (batch := self._next_batch(window, now_s)):
-                ready[window] = batch
+        for window, batch in self._batches(windows, now_s):
+            first = batch[0]
+            if first.suspicion and self._recent(now_s):
+                break
+            for entry in batch:
+                entry.state = "running"
+            started.append(Call(window, batch, now_s, first.role, first.is_shared))
+            self.running.add(started[-1])
+            if first.suspicion or len(started) == free:
+                break
         return started
 
     def end(self, call: Call) -> None:
@@ -54,40 +56,59 @@ class Scheduler:
             if entry.state != "done":
                 entry.state = "waiting"
 
-    def _start_trial(
-        self, windows: Sequence[Window], recent: Sequence[Call], now_s: float
-    ) -> list[Call]:
-        owners = {entry: window for window in windows for entry in window.heads()}
-        if not (heads := sorted(owners, key=lambda it: it.delivery.seq)):
-            return []
-        entry, at_s = self._policy.next_trial(heads, recent, now_s)
+    def _recent(self, now_s: float) -> list[Call]:
+        """Leave out calls beyond `ack_wait`, which neither kill the process nor test anything."""
+        since_s = now_s - self._ack_wait_s
+        return [it for it in self.running if it.began_at_s > since_s and not it.is_at_barrier]
+
+    def _may_repeat(self, now_s: float) -> bool:
+        return sum(it.role != "new" for it in self._recent(now_s)) < self._policy.max_repeats
+
+    def _is_due(self, at_s: float, now_s: float) -> bool:
         if at_s > now_s:
-            self.wake_at_s = at_s
-            return []
-        is_oldest, window = entry is heads[0], owners[entry]
-        batch = self._next_batch(window, now_s) if is_oldest else [entry]
-        if not batch or (entry.suspicion and recent):
-            return []
-        self.wake_at_s = now_s  # the first probe may run beside this call
-        return [self._begin(window, batch, now_s, "oldest" if is_oldest else "probe")]
+            self.wake_at_s = min(self.wake_at_s, at_s)
+        return at_s <= now_s
+
+    def _batches(self, windows: Sequence[Window], now_s: float) -> _Batches:
+        failed = [entry for it in windows for entry in it.failed_heads()]
+        yield from self._repeats(windows, failed, 1, now_s)
+        # Under a rate limit, new changes wait to share a call with a batch that is retried.
+        if not (self._policy.is_pacing and any(it.is_retried_whole for it in failed)):
+            yield from self._first_attempts(windows, now_s)
+        yield from self._repeats(windows, failed, (self._concurrency + 1) // 2, now_s)
+
+    def _first_attempts(self, windows: Sequence[Window], now_s: float) -> _Batches:
+        while ready := {it: batch for it in windows if (batch := self._next_batch(it, now_s))}:
+            yield min(ready.items(), key=lambda it: it[1][0].delivery.seq)
+            windows = [*ready]
 
     def _next_batch(self, window: Window, now_s: float) -> list[Entry]:
-        batch = window.next_batch(now_s)
-        if window.is_pinned and batch and len(batch) < batch[0].batch_limit:
-            due_at_s = batch[0].received_at_s + self._batch_wait_s
-            if due_at_s > now_s:
-                self.wake_at_s = min(self.wake_at_s, due_at_s)
-                return []
+        if not window.is_pinned:
+            return window.next_batch(now_s, ("new", "part", "retry"))
+        takes_parts = (
+            window.may_have_failures and not self._policy.is_pacing and self._may_repeat(now_s)
+        )
+        batch = window.next_batch(now_s, ("new", "part") if takes_parts else ("new",))
+        is_filling = batch and len(batch) < batch[0].batch_limit
+        if is_filling and not self._is_due(batch[0].received_at_s + self._batch_wait_s, now_s):
+            return []
         return batch
 
-    def _begin(
-        self,
-        window: Window,
-        batch: list[Entry],
-        now_s: float,
-        role: Literal["regular", "oldest", "probe"] = "regular",
-    ) -> Call:
-        for entry in batch:
-            entry.state = "running"
-        self.running.add(call := Call(window, batch, now_s, role, batch[0].is_shared))
-        return call
+    def _repeats(
+        self, windows: Sequence[Window], failed: Sequence[Entry], limit: int, now_s: float
+    ) -> _Batches:
+        """Yield what has failed and is due, until `limit` retries are running."""
+        policy = self._policy
+        while failed := [it for it in failed if it.state == "waiting"]:
+            retries = sum(it.role == "retry" for it in self.running)
+            if retries >= limit or not self._may_repeat(now_s):
+                return
+            entry = policy.next_repeat(failed, now_s)
+            if not self._is_due(policy.due_at_s(entry), now_s):
+                return
+            window = next(it for it in windows if it.holds(entry))
+            # While nothing succeeds, a single change is likelier to succeed than half of a batch.
+            if entry.role == "retry" or (policy.is_pacing and entry.split_size):
+                yield window, [entry]
+            else:
+                yield window, window.next_batch(now_s, ("new", "part"), entry.delivery.seq)

@@ -14,11 +14,13 @@ export class Attempts {
     /** @param {Call} call */
     start(call: Call): void;
     /**
-     * Drop the stuck changes that the consumer no longer has.
+     * Drop the stuck changes that the consumer no longer has, and those to be skipped.
      *
      * @param {ConsumerState} state
      */
-    dropSkipped({ acknowledgedSeq }: ConsumerState): void;
+    dropSkipped(state: ConsumerState): void;
+    /** @param {Entry} entry */
+    skipIfListed(entry: Entry): void;
     /**
      * Examine a window that has just become complete.
      *
@@ -33,5 +35,6 @@ export class Attempts {
 import type { Call } from "./policy.mjs";
 import { Standbys } from "./standbys.mjs";
 import type { ConsumerState } from "./consumer.mjs";
+import type { Entry } from "./entry.mjs";
 import type { Replica } from "./replica.mjs";
 import type { Window } from "./window.mjs";

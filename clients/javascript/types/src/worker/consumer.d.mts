@@ -37,6 +37,7 @@ export class ConsumerState {
     /** The id of the pinned replica's pulls; empty if no replica is pinned. */
     pin: string;
     serverTime: string;
+    created: string;
 }
 /** The consumer of one partition. */
 export class Consumer {

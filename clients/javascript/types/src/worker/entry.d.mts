@@ -1,5 +1,10 @@
 /** @import { DeliveredChange } from "../change.mjs" */
 /** @import { Message } from "../delivery.mjs" */
+/**
+ * Whether a change is untried, has failed and may be part of a batch, or must be retried alone.
+ *
+ * @typedef {"new" | "part" | "retry"} Role
+ */
 /** An unacknowledged message that this replica holds. */
 export class Entry {
     /**
@@ -69,12 +74,18 @@ export class Entry {
     get deliveries(): number;
     /** How often the change may have been tried. A crash may have been another change's. */
     get attempts(): number;
-    /** Whether the change has failed, alone or in a batch that was split. */
-    get hasFailed(): boolean;
+    /** @returns {Role} */
+    get role(): Role;
+    /** Whether the change's batch has failed, and hasn't been split. */
+    get isRetriedWhole(): boolean;
     /** The largest batch that may contain the change. */
     get batchLimit(): number;
     describe(): string;
 }
 export function inStreamOrder(entries: Iterable<Entry>): Entry[];
+/**
+ * Whether a change is untried, has failed and may be part of a batch, or must be retried alone.
+ */
+export type Role = "new" | "part" | "retry";
 import type { Message } from "../delivery.mjs";
 import type { DeliveredChange } from "../change.mjs";

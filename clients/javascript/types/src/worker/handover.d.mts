@@ -11,8 +11,10 @@ export function inherit(window: Window, metadata: Metadata): void;
  * @param {Entry[]} entries
  * @param {Metadata} metadata
  * @param {number} acknowledgedSeq
+ * @param {number} nowMs Infinite at a shutdown: that ends every backoff, because a deploy may bring
+ *   the fix.
  */
-export function toNote(entries: Entry[], metadata: Metadata, acknowledgedSeq: number): string;
+export function toNote(entries: Entry[], metadata: Metadata, acknowledgedSeq: number, nowMs: number): string;
 /**
  * Examine a window that has just become complete, and return the number of suspects.
  *

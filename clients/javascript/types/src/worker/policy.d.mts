@@ -1,4 +1,4 @@
-/** @import { Entry } from "./entry.mjs" */
+/** @import { Entry, Role } from "./entry.mjs" */
 /** @import { Window } from "./window.mjs" */
 /** Longer than a pin lasts, so that another replica gets it. */
 export const MIN_REST_MS: 4000;
@@ -9,18 +9,15 @@ export class Policy {
      * @param {number} maxAttempts 0 is unlimited.
      */
     constructor(retryDelayMs: number, maxAttempts: number);
-    /** After an outage, each success allows one more concurrent call. */
-    maxCalls: number;
+    /** How many calls may run at once for changes that have failed. */
+    maxRepeats: number;
     /** @param {number} failures */
     backoffMs(failures: number): number;
     /**
-     * Close the breaker.
-     *
      * @param {Call} call
      * @param {Window[]} windows
-     * @param {number} running The number of the replica's calls, including this one.
      */
-    succeed({ batch }: Call, windows: Window[], running: number): void;
+    succeed({ batch, role }: Call, windows: Window[]): void;
     /**
      * Count a failure. For a single change, ask `mayBeBroken` and `givesUp` next.
      *
@@ -50,24 +47,24 @@ export class Policy {
     givesUp(entry: Entry, { isLeaving }: {
         isLeaving: boolean;
     }): boolean;
-    get isOpen(): boolean;
+    /** With `maxAttempts: 1`, there is no retry for which a pause could save a change. */
+    get isPacing(): boolean;
     /**
-     * Stay cautious if another replica's changes have failed: its outage may continue.
+     * Return when a failed change may be repeated.
      *
-     * @param {Window} window
+     * The pause grows to the change's own backoff, so an outage uses up attempts about as quickly as
+     * in a serial worker, and the change with the fewest failures is due first.
+     *
+     * @param {Entry} entry
+     */
+    dueAtMs({ retryAtMs, failures }: Entry): number;
+    /**
+     * Choose among the failed changes that order allows, which come oldest first.
+     *
+     * @param {Entry[]} failed
      * @param {number} nowMs
      */
-    takeOver(window: Window, nowMs: number): void;
-    /**
-     * Return the change that an open breaker lets through next, and from when on. The time is
-     * infinite if a running call has to end first.
-     *
-     * @param {Entry[]} heads The changes that order allows, the oldest first.
-     * @param {Call[]} running
-     * @param {number} nowMs
-     * @returns {[entry: Entry, atMs: number]}
-     */
-    nextTrial([oldest, ...others]: Entry[], running: Call[], nowMs: number): [entry: Entry, atMs: number];
+    nextRepeat(failed: Entry[], nowMs: number): Entry;
     #private;
 }
 /**
@@ -78,10 +75,9 @@ export type Call = {
     batch: Entry[];
     beganAtMs: number;
     /**
-     * Calls are `regular` while the circuit breaker is
-     * closed.
+     * The role that its first change had at the start.
      */
-    role: "regular" | "oldest" | "probe";
+    role: Role;
     /**
      * Whether it waits for other partitions, and therefore takes up none
      * of the concurrency.
@@ -90,3 +86,4 @@ export type Call = {
 };
 import type { Window } from "./window.mjs";
 import type { Entry } from "./entry.mjs";
+import type { Role } from "./entry.mjs";

@@ -5,32 +5,6 @@
  */
 export function errorType(error: any): string;
 export const REPORT_NOTE: "mnc.report";
-/**
- * One partition, as its consumer and this replica see it.
- *
- * @typedef {object} View
- * @property {number} partition
- * @property {string} note
- * @property {string} serverTime
- * @property {number} deliveries
- * @property {number} floorSeq
- * @property {number} unacknowledged
- * @property {string} pin
- * @property {number} ownDelivery The number of the last delivery to this replica.
- * @property {string} ownPin
- * @property {{has(seq: number): boolean} | null} held The unacknowledged messages, if this replica
- *   has them all.
- * @property {[number, number] | null} slow The first message and the size of the oldest call that
- *   has outlasted `slowMs`.
- */
-/**
- * @typedef {object} Failure
- * @property {number} partition
- * @property {number} dueAtMs
- * @property {number} successes The replica's successes before the change's latest failure.
- * @property {string} errorType
- * @property {boolean} isBlamed
- */
 /** What one replica knows about the calls of all its partitions. */
 export class Report {
     /**
@@ -40,8 +14,11 @@ export class Report {
     constructor(ackWaitMs: number, limitMs: number);
     intervalMs: number;
     slowMs: number;
-    /** @param {number[]} seqs */
-    succeed(seqs: number[]): void;
+    /**
+     * @param {number[]} seqs
+     * @param {number} nowMs
+     */
+    succeed(seqs: number[], nowMs: number): void;
     /**
      * Count the failure of a change that has run alone.
      *
@@ -53,6 +30,14 @@ export class Report {
      */
     fail(partition: number, seq: number, key: string, errorType: string, nowMs: number): void;
     /**
+     * Keep counting the changes that the previous replica has reported.
+     *
+     * @param {number} partition
+     * @param {number[]} failedSeqs
+     * @param {string} note
+     */
+    inherit(partition: number, failedSeqs: number[], note: string): void;
+    /**
      * @param {number} partition
      * @param {number} seq
      */
@@ -61,8 +46,9 @@ export class Report {
      * Report a failed change at once, because it ends the worker.
      *
      * @param {number} seq
+     * @param {string} giveUpError The type of what `onGiveUp` has thrown, or "".
      */
-    endWith(seq: number): void;
+    endWith(seq: number, giveUpError: string): void;
     /**
      * Make the next note count the deliveries again, so that it outlasts this replica.
      *
@@ -111,14 +97,19 @@ export type View = {
      * has outlasted `slowMs`.
      */
     slow: [number, number] | null;
+    /**
+     * The operation of the oldest change that no other may pass, or "".
+     */
+    barrier: string;
 };
 export type Failure = {
     partition: number;
     dueAtMs: number;
     /**
-     * The replica's successes before the change's latest failure.
+     * The replica's successes before the change's latest failure;
+     * infinite if that was elsewhere.
      */
     successes: number;
     errorType: string;
-    isBlamed: boolean;
+    isOvertaken: boolean;
 };

@@ -9,6 +9,14 @@
  */
 export function keepReporting(replica: Replica): Promise<void>;
 /**
+ * Examine a window that has just become complete.
+ *
+ * @param {Replica} replica
+ * @param {number} number
+ * @param {ConsumerState} state
+ */
+export function inheritReport({ partitions, report }: Replica, number: number, { metadata }: ConsumerState): void;
+/**
  * Write a partition's last note, at a shutdown.
  *
  * @param {Replica} replica

@@ -1,6 +1,11 @@
 /** @import { Entry } from "./entry.mjs" */
 /** @import { Call, Policy } from "./policy.mjs" */
 /** @import { Window } from "./window.mjs" */
+/**
+ * Each batch must be started before the next is chosen.
+ *
+ * @typedef {Generator<{window: Window, batch: Entry[]}>} Batches
+ */
 /** The running calls of all partitions. */
 export class Scheduler {
     /**
@@ -12,10 +17,10 @@ export class Scheduler {
     constructor(policy: Policy, concurrency: number, batchWaitMs: number, ackWaitMs: number);
     /** @type {Set<Call>} */
     running: Set<Call>;
-    /** When a batch or a trial that `start` has held back is due. */
+    /** When a batch or a retry that `start` has held back is due. */
     wakeAtMs: number;
     /**
-     * Return as many new calls as the order and the policy allow, the oldest first.
+     * Return as many new calls as the order and the policy allow.
      *
      * @param {Window[]} windows
      * @param {number} nowMs
@@ -26,6 +31,14 @@ export class Scheduler {
     end(call: Call): void;
     #private;
 }
+/**
+ * Each batch must be started before the next is chosen.
+ */
+export type Batches = Generator<{
+    window: Window;
+    batch: Entry[];
+}>;
 import type { Call } from "./policy.mjs";
 import type { Window } from "./window.mjs";
 import type { Policy } from "./policy.mjs";
+import type { Entry } from "./entry.mjs";

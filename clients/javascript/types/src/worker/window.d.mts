@@ -38,6 +38,8 @@ export class Window {
     /** @type {Map<number, Entry>} */
     entries: Map<number, Entry>;
     sizeBytes: number;
+    /** Spares a healthy worker the search for failed changes. */
+    mayHaveFailures: boolean;
     /** @type {"collecting" | "complete" | "draining" | "reclaiming"} */
     mode: "collecting" | "complete" | "draining" | "reclaiming";
     /** Whether the consumer may deliver several messages at once, to its pinned replica. */
@@ -84,15 +86,16 @@ export class Window {
      * @param {number} nowMs
      */
     reclaim(nowMs: number): boolean;
-    /** Yield the waiting changes that no earlier change holds up, regardless of any backoff. */
-    heads(): Generator<Entry, void, unknown>;
+    /** Return the failed changes that wait for nothing but their backoff; none without a pin. */
+    failedHeads(): Entry[];
     /**
-     * Return the oldest changes that one call of the handler may take, if `mayStart`.
+     * Return the oldest changes with these roles that one call may take, if `mayStart`.
      *
      * @param {number} nowMs
+     * @param {Role[]} roles
      * @returns {Entry[]}
      */
-    nextBatch(nowMs: number): Entry[];
+    nextBatch(nowMs: number, roles: Role[], fromSeq?: number): Entry[];
     /**
      * Return the handled changes to acknowledge at once, each document's in their order.
      *
@@ -145,4 +148,5 @@ export type Confirmation = {
     recalled: number[];
 };
 import type { Entry } from "./entry.mjs";
+import type { Role } from "./entry.mjs";
 import type { ConsumerState } from "./consumer.mjs";
