@@ -19,6 +19,8 @@ _COLLECTION = (
 """With HTTP_METRICS=problems, the total of the collections that aren't named has empty labels.
 `mnc.telemetry.reduced_metrics` mirrors the windows and thresholds of the per-collection alerts."""
 
+_WORKER = "namespace, stream, worker"
+
 _SINK_UP = 'up{job="mnc-postgres-sink"}'
 _TABLE = "namespace, job, collection, table"
 _STOPPED_TABLES = f'max by ({_TABLE}) (mnc_postgres_table_state{{state="stopped"}}) == 1'
@@ -49,19 +51,15 @@ def _problems(severity: str) -> str:
 
 
 def _warnings() -> str:
-    """Like `_problems`, but a worker's alert keeps its first code until the worker keeps up.
+    """Like `_problems`, but a worker keeps its recent codes for as long as it has any of them.
 
-    A crash loop alternates between the codes, and each new label would restart the alert's `for`.
+    A crash loop alternates between the codes, with restarts up to five minutes apart in Kubernetes.
+    Each gap would restart the alert's `for`.
     """
-    codes = 'code=~"consumer_(stuck|stopped|slow)"'
-    reported, labels = f"mnc_problem_subjects{{{codes}}}", "namespace, code, subject"
-    continued = (
-        f'max by ({labels}) (ALERTS{{alertname="MncProblem", {codes}}}) '
-        f"and on (namespace, subject) max_over_time({reported}[2m])"
-    )
-    new = f"topk by (namespace, subject) (1, max by ({labels}) ({reported}))"
-    others = f"({_problems('warning')}) unless on ({labels}) {reported}"
-    return f"(({continued}) or on (namespace, subject) {new}) or ({others})"
+    reported = 'mnc_problem_subjects{code=~"consumer_(stuck|stopped|slow)"}'
+    recent = f"max by (namespace, code, subject) (max_over_time({reported}[7m]))"
+    lasting = f"{recent} and on (namespace, subject) max_over_time({reported}[2m])"
+    return f"({lasting}) or ({_problems('warning')})"
 
 
 _PROBLEM = "{{ $labels.code }}{{ if $labels.subject }} of {{ $labels.subject }}{{ end }}"
@@ -83,6 +81,20 @@ ALERTS: Sequence[Alert] = (
         lasting="15m",  # longer than a rolling restart
         summary=f"mnc reports the problem {_PROBLEM}",
         description=_SEE_STATUS,
+    ),
+    Alert(
+        name="MncWorkerGivesUp",
+        severity="warning",
+        # The count is a gauge, which `mnc workers restart` resets.
+        expr=(
+            f"max by ({_WORKER}) (mnc_worker_given_up_changes) > "
+            f"min by ({_WORKER}) (min_over_time(mnc_worker_given_up_changes[30m]))"
+        ),
+        summary="The worker {{ $labels.worker }} gives up changes",
+        description=(
+            "Changes have used up `max_attempts` in the last 30 minutes. The worker's log has "
+            "their errors."
+        ),
     ),
     Alert(
         name="MncAllInstancesDown",

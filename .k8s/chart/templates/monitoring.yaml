@@ -54,7 +54,7 @@ spec:
         description: Changes don't arrive, are lost, or soon will be. `mnc status` and the web UI show what is affected, the cause and the remedy.
         runbook_url: {{ $runbooks }}#mnccriticalproblem
     - alert: MncProblem
-      expr: ((max by (namespace, code, subject) (ALERTS{alertname="MncProblem", code=~"consumer_(stuck|stopped|slow)"}) and on (namespace, subject) max_over_time(mnc_problem_subjects{code=~"consumer_(stuck|stopped|slow)"}[2m])) or on (namespace, subject) topk by (namespace, subject) (1, max by (namespace, code, subject) (mnc_problem_subjects{code=~"consumer_(stuck|stopped|slow)"}))) or ((max by (namespace, code, subject) (mnc_problem_subjects{severity="warning"}) or on (namespace, code) max by (namespace, code) (mnc_problems{severity="warning"}) > 0) unless on (namespace, code, subject) mnc_problem_subjects{code=~"consumer_(stuck|stopped|slow)"})
+      expr: (max by (namespace, code, subject) (max_over_time(mnc_problem_subjects{code=~"consumer_(stuck|stopped|slow)"}[7m])) and on (namespace, subject) max_over_time(mnc_problem_subjects{code=~"consumer_(stuck|stopped|slow)"}[2m])) or (max by (namespace, code, subject) (mnc_problem_subjects{severity="warning"}) or on (namespace, code) max by (namespace, code) (mnc_problems{severity="warning"}) > 0)
       for: 15m
       labels:
         severity: warning
@@ -62,6 +62,14 @@ spec:
         summary: mnc reports the problem {{ "{{" }} $labels.code }}{{ "{{" }} if $labels.subject }} of {{ "{{" }} $labels.subject }}{{ "{{" }} end }}
         description: '`mnc status` and the web UI show what is affected, the cause and the remedy.'
         runbook_url: {{ $runbooks }}#mncproblem
+    - alert: MncWorkerGivesUp
+      expr: max by (namespace, stream, worker) (mnc_worker_given_up_changes) > min by (namespace, stream, worker) (min_over_time(mnc_worker_given_up_changes[30m]))
+      labels:
+        severity: warning
+      annotations:
+        summary: The worker {{ "{{" }} $labels.worker }} gives up changes
+        description: Changes have used up `max_attempts` in the last 30 minutes. The worker's log has their errors.
+        runbook_url: {{ $runbooks }}#mncworkergivesup
     - alert: MncAllInstancesDown
       expr: absent(up{job="mnc"} == 1)
       for: 1m

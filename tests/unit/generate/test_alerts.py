@@ -147,6 +147,15 @@ _CASES = {
         (_FIRES, "the pod isn't ready", "8m", {_READY % "mnc-2": "0x40"}),
         (_SILENT, "another's pod isn't", "8m", {_READY % "mnc-mongodb-0": "0x40"}),
     ],
+    "MncWorkerGivesUp": [
+        (fires, about, at, _series('worker="mailer"', worker_given_up_changes=values))
+        for fires, about, at, values in (
+            (_FIRES, "one change", "10m", "0x9 1x99"),
+            (_FIRES, "again after a restart", "10m", "50x9 0x9 2x99"),
+            (_SILENT, "a change long ago", "40m", "0x9 1x199"),
+            (_SILENT, "a restart", "10m", "50x9 0x99"),
+        )
+    ],
     "MncNoLeader": [
         (_FIRES, "no majority", "5m", _leaders("0x40", "0x40", "0x40")),
         (_SILENT, "it has moved", "5m", _leaders("1x9 0x40", "0x10 1x40")),
@@ -517,8 +526,8 @@ async def test_the_dashboard_shows_the_totals_of_all_instances(tmp_path):
     _evaluate([test], tmp_path)
 
 
-def test_a_worker_that_does_not_keep_up_has_one_alert_whatever_its_problem_is_called(tmp_path):
-    """A crash loop changes the code every few minutes, and instances can disagree about it."""
+def test_a_worker_that_does_not_keep_up_fires_under_each_of_its_codes(tmp_path):
+    """A crash loop changes the code every few minutes, and a silence covers only some codes."""
 
     def problem(code, values, worker="mailer", pod="a"):
         labels = f'code="consumer_{code}", severity="warning", pod="{pod}"'
@@ -526,18 +535,21 @@ def test_a_worker_that_does_not_keep_up_has_one_alert_whatever_its_problem_is_ca
         return named | _series(labels, problems=values)
 
     loop = problem("stopped", "1x13 stale _x5 " * 8) | problem("stuck", "_x14 1x1 stale _x3 " * 8)
-    change = problem("slow", "1x80 stale") | problem("stopped", "_x81 1x200")
+    change = problem("stopped", "1x80 stale") | problem("stuck", "_x81 1x200")
     tests = []
     for about, series, counts in (
-        ("a crash loop", loop, {14: 0, **dict.fromkeys(range(16, 39), 1), 43: 0}),
-        ("a slow worker stops", change, {16: 1, 25: 1, 50: 1}),
-        ("two views", problem("slow", "1x99") | problem("stuck", "1x99", pod="b"), {20: 1}),
+        ("a crash loop", loop, {14: 0, 16: 1, **dict.fromkeys(range(20, 39), 2), 43: 0}),
+        ("a nightly worker gets stuck", change, {16: 1, 25: 1, 50: 1}),
+        ("two views", problem("slow", "1x99") | problem("stuck", "1x99", pod="b"), {20: 2}),
         ("two workers", problem("slow", "1x99") | problem("slow", "1x99", "other"), {20: 2}),
         ("a long deploy", problem("stopped", "1x40 stale"), {15: 0, 16: 0}),
     ):
         tests.append(_promtool_test("MncProblem", _SILENT, about, "1m", series))
         for minute, count in counts.items():
             _expect(tests[-1], "MncProblem", minute, count=count)
+    stuck = 'count(ALERTS{alertstate="firing", code="consumer_stuck"})'
+    expected = {"expr": stuck, "eval_time": "40m", "exp_samples": [{"labels": "{}", "value": 1}]}
+    tests[1]["promql_expr_test"].append(expected)
     _evaluate(tests, tmp_path)
 
 
