@@ -10,6 +10,7 @@ such as the Postgres sink or a worker.
 
 import atexit
 import ctypes
+import faulthandler
 import gc
 import importlib
 import json
@@ -215,6 +216,7 @@ def _become(request, streams):
     os.environ.clear()
     os.environ.update(request["env"])
     random.seed()
+    faulthandler.enable()  # or a crash in C code would leave no trace
     return request["arguments"]
 
 

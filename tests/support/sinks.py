@@ -58,7 +58,7 @@ class SinkProcess:
         def has_said():
             is_running = self._process.poll() is None
             found = self.said.count(text) >= times
-            assert found or is_running, self.said
+            assert found or is_running, f"exit code {self._process.poll()}: {self.said}"
             return found
 
         wait_until(has_said, timeout_s=TIMEOUT_S, what=repr(text))

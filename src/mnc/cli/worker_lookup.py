@@ -12,16 +12,21 @@ import trio
 from mnc.cli.nats_connection import connected_stream
 from mnc.cli.output import tell
 from mnc.config import Settings
+from mnc.encode.document_id import ids_written_as
 from mnc.errors import NatsRefusedError
 from mnc.formatting import format_names
 from mnc.model import StreamSeq
 from mnc.nats.connection.stream_api import StreamApi, StreamMessage
+from mnc.nats.markers.history import Documents
 from mnc.nats.read.durable_consumers import ConsumerLister, ListedConsumer
 from mnc.nats.read.lookup import MessageLookup
 from mnc.service.health.consumer_watch import ConsumerWatch
-from mnc.workers.layout import possible_workers
+from mnc.tail.parsing import read_event
+from mnc.workers.layout import Layout, possible_workers
 from mnc.workers.progress import Worker
 from mnc.workers.requests import require_answers, silence_error
+from mnc.workers.restart import read_headers
+from mnc.workers.skip_note import MAX_AT_ONCE
 from mnc.workers.skipping import not_held_error
 
 _Result = TypeVar("_Result")
@@ -110,6 +115,31 @@ async def held_changes(
     return found
 
 
+async def waiting_changes_of(
+    api: StreamApi, worker: Worker, document_id: str
+) -> Sequence[tuple[ListedConsumer, Sequence[StreamMessage]]]:
+    """Return the changes of each failing document with this id, from the failing one on.
+
+    The messages have no payloads. A document's list ends once it is too long for one skip.
+    """
+    documents, read, found = Documents(ids_written_as(document_id)), worker.subjects.read, []
+
+    def identity(message: StreamMessage) -> tuple[str, set[str]]:
+        headers = message._replace(payload=b"")
+        return read_event(headers, read).collection, {*documents.concerned(headers)}
+
+    for consumer, failing in await held_changes(api, worker, [*worker.report.failing]):
+        wanted, changes = identity(failing), list[StreamMessage]()
+        if not wanted[1]:
+            continue
+        follower = read_headers(api, [Layout.of(consumer)], failing.stream_seq)
+        while not follower.is_at_end and len(changes) <= MAX_AT_ONCE:
+            batch = await follower.next_batch()
+            changes += (it for it in batch if identity(it) == wanted)
+        found.append((consumer, changes))
+    return found
+
+
 async def oldest_change(
     api: StreamApi, worker: Worker
 ) -> tuple[ListedConsumer, StreamMessage] | None:
@@ -117,7 +147,7 @@ async def oldest_change(
 
     Unlike the service, this searches from the ack floor at any cost, because it must be exact.
     """
-    if failing := worker.report.blamed or worker.report.failing:
+    if failing := worker.report.overtaken or worker.report.failing:
         with suppress(NatsRefusedError):  # the stream may have removed it
             return (await held_changes(api, worker, [min(failing)]))[0]
     lookup = MessageLookup(api)

@@ -198,7 +198,7 @@ class WorkerStatus(TypedDict):
     """How many changes keep failing; None if the worker stands still, and no replica says why."""
     error_types: NotRequired[list[str]]
     suspects_outage: NotRequired[bool | None]
-    """Whether the destination may be down. None as for `failing_changes`."""
+    """Whether all calls fail, or a connection does. None as for `failing_changes`."""
     given_up_changes: NotRequired[int]
     """As far as replicas have reported them, since the worker's consumers were created."""
     time_limit_s: NotRequired[int | None]

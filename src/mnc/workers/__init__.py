@@ -8,9 +8,11 @@ consumer is treated as a worker with one partition.
 | `layout` | reads and writes what a worker's consumers note about it |
 | `audience` | decides which collections a worker reads |
 | `report` | reads what the replicas report about failing changes |
+| `diagnosis` | puts into words what holds a worker up, and the remedy |
 | `pace` | tells losing ground from catching up |
 | `progress` | derives a worker's state and its losses from successive listings |
 | `skipping` | decides which changes may be skipped |
+| `skip_note` | tells the replicas which changes were skipped |
 | `restart` | finds out what a new start would skip or repeat |
 | `selection` | the plan for another list of collections |
 | `requests` | skips changes, and deletes or replaces consumers |

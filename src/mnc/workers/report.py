@@ -1,8 +1,9 @@
 """Read what a worker's replicas report about their calls. Pure.
 
 docs/worker-design.md has the format of the note. A note outlives its writer, and a successor with
-an older client doesn't replace it. So its failures only apply while no other replica can know
-better: nothing has been delivered since, or the note is recent and the pin hasn't moved.
+an older client doesn't replace it. So its failures only justify a skip while no other replica can
+know better: nothing has been delivered since, or the note is recent and the pin hasn't moved. They
+are still counted during a handover.
 """
 
 import math
@@ -10,9 +11,9 @@ import re
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final, NamedTuple, Self
 
-from mnc.formatting import format_names
 from mnc.nats.config.stream_info import unix_time_s
 from mnc.nats.read.durable_consumers import ListedConsumer
+from mnc.workers.skip_note import skipped_seqs
 
 NOTE: Final = "mnc.report"
 
@@ -33,8 +34,18 @@ class Report(NamedTuple):
     unlisted: int = 0
     """How many more changes fail than the notes have room for."""
     all_calls_fail: bool = False
-    blamed: Sequence[int] = ()
+    others_succeed: bool = False
+    overtaken: Sequence[int] = ()
     """The failing changes between whose failures other calls have succeeded."""
+    unsure: Sequence[int] = ()
+    """The failing changes since whose first failure no call has succeeded. A change in neither list
+    awaits its first retry since a success or a handover."""
+    give_up_error: str = ""
+    """The type of the error with which `on_give_up` has ended a replica."""
+    barrier: str = ""
+    """The operation of an event that waits for all earlier changes, and holds up all later ones."""
+    reads_skips: bool = False
+    """Whether the replica is known to read `mnc.workers.skip_note`."""
     slow_call: tuple[int, int] | None = None
     """The first sequence number and the size of a call that has outlasted its time."""
     limit_s: int = 0
@@ -52,18 +63,30 @@ class Report(NamedTuple):
         except ValueError:
             at_s = -math.inf
         has_pin = consumer.window == 1 or words.get("pin") == consumer.pin
-        is_live = has_pin and now_s < at_s + _RECENT_S
+        is_recent = now_s < at_s + _RECENT_S
+        is_live = has_pin and is_recent
+        is_latest = is_live or numbers.get("deliveries") == consumer.deliveries
         is_copied = at_s < unix_time_s(consumer.created)
-        if is_copied or not (is_live or numbers.get("deliveries") == consumer.deliveries):
+        if is_copied or not (is_recent or is_latest):
             return lasting
-        seqs = {int(name): it for name, it in words.items() if name.isdecimal()}
-        failing = {seq: it for seq, it in seqs.items() if consumer.may_hold(seq)}
+        listed = {name.removeprefix("w"): it for name, it in words.items()}
+        seqs = {int(name): it for name, it in listed.items() if name.isdecimal()}
+        held = {*filter(consumer.may_hold, seqs)} - skipped_seqs(consumer)
+        failing = {seq: seqs[seq] for seq in sorted(held)}
+        retried = [seq for seq in failing if is_latest and str(seq) in words]
+        unsure = [seq for seq in retried if "all_fail" in words or seq == numbers.get("unsure")]
+        overtaken = [seq for seq in retried if seq not in unsure]
         slow_call = numbers.get("slow", 0), numbers.get("batch", 1)
         return lasting._replace(
             failing=failing,
             unlisted=numbers.get("more", 0) if failing else 0,
             all_calls_fail=bool(failing) and "all_fail" in words,
-            blamed=[] if "all_fail" in words else [*failing.keys() - {numbers.get("unsure")}],
+            others_succeed=not numbers.get("idle", not overtaken),  # the client 1.3 lacks `idle`
+            overtaken=overtaken,
+            unsure=unsure,
+            give_up_error=words.get("on_give_up", "") if failing else "",
+            barrier=words.get("barrier", ""),
+            reads_skips="idle" in words,
             slow_call=slow_call if is_live and consumer.may_hold(slow_call[0]) else None,
         )
 
@@ -75,7 +98,12 @@ class Report(NamedTuple):
             failing=dict(sorted(each for it in reports for each in it.failing.items())),
             unlisted=sum(it.unlisted for it in reports),
             all_calls_fail=any(it.all_calls_fail for it in reports),
-            blamed=sorted(seq for it in reports for seq in it.blamed),
+            others_succeed=any(it.others_succeed for it in reports),
+            overtaken=sorted(seq for it in reports for seq in it.overtaken),
+            unsure=sorted(seq for it in reports for seq in it.unsure),
+            give_up_error=max(it.give_up_error for it in reports),
+            barrier=max(it.barrier for it in reports),
+            reads_skips=any(it.reads_skips for it in reports),
             slow_call=min((it.slow_call for it in reports if it.slow_call), default=None),
             limit_s=max(it.limit_s for it in reports),
             given_up=sum(it.given_up for it in reports),
@@ -88,29 +116,9 @@ class Report(NamedTuple):
 
     @property
     def suggests_outage(self) -> bool:
-        """Whether the failing changes may be good ones.
+        """Whether several changes fail and nothing succeeds, or a connection fails.
 
         A serial worker tries no second change, so only the error's type can reveal its outage.
         """
         has_network_error = any(map(_NETWORK_ERROR.search, self.failing.values()))
-        unsure = len(self.failing) - len(self.blamed)  # each replica may have only one
-        return self.all_calls_fail or has_network_error or unsure > 1
-
-    @property
-    def trouble(self) -> str:
-        """What holds the worker up, in words; empty if no replica says."""
-        if self.failing:
-            count, types = self.failing_count, format_names(sorted({*self.failing.values()}))
-            what = "1 change fails" if count == 1 else f"{count:,} changes fail"
-            if self.suggests_outage:
-                hint = "so the destination may be down"
-            elif self.blamed:
-                hint = "while others succeed"
-            else:
-                hint = "but no other call shows whether the destination works"
-            return f"{'all calls fail' if self.all_calls_fail else what} with {types}, {hint}"
-        if self.slow_call:
-            seq, size = self.slow_call
-            changes = f"sequence {seq}" if size == 1 else f"a batch of {size:,} changes"
-            return f"the call for {changes} hasn't returned"
-        return ""
+        return self.all_calls_fail or has_network_error or len(self.unsure) > 1

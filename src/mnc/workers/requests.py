@@ -3,10 +3,9 @@
 All functions raise NatsError.
 """
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
-from operator import attrgetter
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import trio
 
@@ -17,38 +16,89 @@ from mnc.nats.connection.failures import error_code, parse_reply, raise_error
 from mnc.nats.connection.stream_api import ANSWER_TIMEOUT_S, StreamApi
 from mnc.nats.read.durable_consumers import ConsumerLister, ListedConsumer
 from mnc.workers.layout import is_worker, possible_workers, worker_name
+from mnc.workers.report import Report
+from mnc.workers.skip_note import skipped_seqs, with_skipped
 from mnc.workers.skipping import not_held_error
 
 _NO_CONSUMER: Final = 10014
 _ATTEMPTS: Final = 3
 
 
-async def skip(api: StreamApi, name: str, changes: Mapping[int, ListedConsumer]) -> None:
-    """End the deliveries of a worker's messages, given by sequence number with their consumers."""
-    before = await _list_for(api, name)
-    for seq, consumer in changes.items():
-        now = before.get(consumer.name)
-        if not (now and now.created == consumer.created and now.may_hold(seq)):
-            raise not_held_error(name, seq)
-    for seq, consumer in changes.items():
-        delivery = before[consumer.name].acknowledged + 1
-        subject = f"$JS.ACK.{api.stream}.{consumer.name}.1.{seq}.{delivery}.0.0"
+class Skipped(NamedTuple):
+    """What a skip is known to have done to one consumer."""
+
+    changes: int
+    is_certain: bool
+    """False if a change may already have been settled, which a busy consumer doesn't reveal."""
+    needs_restart: bool
+    """Whether a running replica may keep a change, because it doesn't learn of the skip."""
+    denial: NatsRefusedError | None
+    """Why the skip couldn't be noted for the replicas."""
+
+
+async def skip(
+    api: StreamApi, consumer: ListedConsumer, seqs: Sequence[int], *, waiting: Collection[int]
+) -> Skipped:
+    """Skip a consumer's changes, of which those in `waiting` are known to be unhandled."""
+    name, now_s = worker_name(consumer), (await api.leader_info()).broker_time_s
+
+    async def look() -> ListedConsumer:
+        now = (await _list_for(api, name)).get(consumer.name)
+        if now is None or now.created != consumer.created:
+            raise not_held_error(name, seqs[0])
+        return now
+
+    before = await look()
+    if min(seqs) < before.next_seq:
+        raise not_held_error(name, min(seqs))
+    delivered = [*filter(before.may_hold, seqs)]
+    for seq in delivered:
+        subject = f"$JS.ACK.{api.stream}.{consumer.name}.1.{seq}.{before.acknowledged + 1}.0.0"
         await api.session.request(
             subject, b"+TERM", timeout_s=ANSWER_TIMEOUT_S, ends_if_denied=True
         )
     # NATS also confirms the request for a message that wasn't pending.
-    counters = attrgetter("done_seq", "unacknowledged", "delivered_seq")
-    names = {it.name for it in changes.values()}
-    for _ in range(_ATTEMPTS):
-        after = await _list_for(api, name)
-        if all(counters(after[it]) != counters(before[it]) for it in names & after.keys()):
-            return
-        await trio.sleep(1)
-    raise NatsRefusedError(
-        f"NATS confirmed the request, but a consumer of {name} holds as many changes as before, so "
-        "the change may already have been handled or skipped",
-        remedy="check the worker again with `mnc workers show`",
+    if (after := await look()).unacknowledged == before.unacknowledged:
+        await trio.sleep(1)  # a cluster may apply it after the confirmation
+        after = await look()
+    is_quiet = after.deliveries == before.deliveries
+    settled = before.unacknowledged - after.unacknowledged
+    if is_quiet and not settled:
+        raise not_held_error(name, seqs[0])
+    has_passed, report, denial = after.next_seq > max(seqs), Report.of(before, now_s), None
+    is_noticed = has_passed and report.failing.keys() >= {*seqs}
+    is_noticed |= not is_worker(consumer) or (has_passed and consumer.window == 1)
+    try:
+        if not is_noticed:
+            await _note_skips(api, look, seqs if report.reads_skips else delivered, now_s)
+    except NatsRefusedError as error:
+        denial = error
+    is_read = not denial and report.reads_skips
+    # Without the note, a change that was skipped earlier is still reported as failing.
+    were_waiting = (has_passed or not denial) and {*seqs} <= {*waiting}
+    return Skipped(
+        changes=len(seqs if is_read else delivered),
+        is_certain=were_waiting or (is_quiet and settled == len(delivered)),
+        needs_restart=not (is_noticed or is_read) and consumer.window > 1,
+        denial=denial,
     )
+
+
+async def _note_skips(
+    api: StreamApi,
+    look: Callable[[], Awaitable[ListedConsumer]],
+    seqs: Sequence[int],
+    now_s: float,
+) -> None:
+    """Write until the note stays, because a replica's simultaneous update can overwrite it."""
+    now = await look()
+    for _ in range(_ATTEMPTS):
+        await _ask(api, "CREATE", now.name, with_skipped(now, seqs, now_s), action="update")
+        await trio.sleep(1)
+        now = await look()
+        if skipped_seqs(now) >= {it for it in seqs if it >= now.next_seq}:
+            return
+    raise NatsRefusedError(f"another client keeps overwriting the metadata of {now.name}")
 
 
 async def _list_for(api: StreamApi, name: str) -> Mapping[str, ListedConsumer]:
@@ -131,10 +181,11 @@ def running_error(name: str) -> NatsRefusedError:
 
 
 async def _ask(
-    api: StreamApi, verb: str, name: str, config: Mapping[str, Any] | None = None
+    api: StreamApi, verb: str, name: str, config: Mapping[str, Any] | None = None, **options: str
 ) -> None:
     subject = f"$JS.API.CONSUMER.{verb}.{api.stream}.{name}"
-    body = b"" if config is None else to_json({"stream_name": api.stream, "config": config})
+    request = {"stream_name": api.stream, "config": config, **options}
+    body = b"" if config is None else to_json(request)
     for attempts_left in reversed(range(_ATTEMPTS)):
         try:
             answer = await api.session.request(

@@ -1,7 +1,6 @@
 """Plan another list of collections for a worker. All functions raise NatsError."""
 
 from collections.abc import Sequence
-from dataclasses import replace
 
 from mnc.errors import NatsRefusedError
 from mnc.nats.connection.stream_api import StreamApi
@@ -33,18 +32,20 @@ async def plan_collections(
     start_seq, last_seq = plan.configs[0]["opt_start_seq"], (await api.leader_info()).state.last_seq
     (config,) = new_configs(consumers[0], layout, start_seq=start_seq, last_seq=last_seq)
     metadata = {**config["metadata"], "mnc.collection": ",".join(new)}
-    plan = replace(plan, layouts=[layout], configs=[{**config, "metadata": metadata}])
-    plan.backlog = plan.repeated = plan.skipped = 0
+    plan = Restart(
+        start_seq=start_seq,
+        unhandled_since_s=plan.unhandled_since_s,
+        layouts=[layout],
+        configs=[{**config, "metadata": metadata}],
+    )
     follower = read_headers(api, [own, layout], start_seq)
     while not follower.is_at_end:
         for event in await follower.next_batch():
-            receivers = (it for it in consumers if it.receives(event.subject))
-            is_handled = any(event.stream_seq < it.next_seq for it in receivers)
-            if layout.fits(event):
-                plan.backlog += 1
-                plan.repeated += is_handled
-            else:
-                plan.skipped += not is_handled
+            seq = event.stream_seq
+            receiver = next((it for it in consumers if it.receives(event.subject)), None)
+            is_passed = receiver is not None and seq < receiver.next_seq
+            plan.count(seq, receiver, is_passed=is_passed, is_included=layout.fits(event))
+    plan.count_delivered(consumers)
     return plan
 
 

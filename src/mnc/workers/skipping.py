@@ -1,7 +1,7 @@
 """Decide which changes `mnc workers skip` may drop. Pure.
 
 A skipped change is lost to its worker. So the command only picks a change that is known to fail,
-and none while the destination may be down. Any other change needs its sequence number.
+and none while nothing succeeds. Any other change needs its sequence number.
 """
 
 from collections.abc import Sequence
@@ -11,6 +11,7 @@ from mnc.errors import NatsRefusedError
 from mnc.workers.layout import is_worker
 from mnc.workers.progress import Worker
 from mnc.workers.report import NOTE
+from mnc.workers.skip_note import MAX_AT_ONCE, skipped_seqs
 
 _ATTEMPTS, _ATTEMPTS_S = 6, 30
 """Fewer deliveries may be due to deploys, and a replica that can report has done so by then."""
@@ -29,26 +30,52 @@ def choose_changes(
     for seq in named:
         # With the ack policy `all`, skipping a later change would take the earlier ones with it.
         is_held = any(it.may_hold(seq) and it.ack_policy == "explicit" for it in worker.consumers)
+        is_held &= not any(seq in skipped_seqs(it) for it in worker.consumers)
         if not (is_held or seq == oldest_seq):
             raise not_held_error(worker.name, seq)
     if named:
         return sorted({*named})
-    if report.suggests_outage:
-        raise _refusal(
-            report.trouble,
-            "check the worker's log; if the changes themselves are at fault, pass --sequence for "
-            f"each: {', '.join(map(str, report.failing))}",
-        )
+    _refuse_in_outage(worker)
+    if retried := report.overtaken or report.unsure:
+        return retried[: None if takes_all else 1]
     if report.failing:
-        return [*(report.blamed or report.failing)][: None if takes_all else 1]
+        raise _refusal(
+            f"{worker.trouble}; none has been retried since the last success or handover",
+            f"wait for the next retry, which may succeed, or {_NAME_IT}",
+        )
     if report.slow_call and report.slow_call[1] > 1:
         raise _refusal(
-            f"{report.trouble}, and any of them may be the cause",
+            f"{worker.trouble}; any of the batch's changes may be the cause",
             f"give the worker a timeout, so that it isolates that change, or {_NAME_IT}",
         )
     if not _is_redelivered_alone(worker):
-        raise _refusal(report.trouble or "mnc doesn't know which change fails, if any", _NAME_IT)
+        raise _refusal(worker.trouble or "mnc doesn't know which change fails, if any", _NAME_IT)
     return [oldest_seq]
+
+
+def choose_of_documents(worker: Worker, documents: Sequence[Sequence[int]]) -> Sequence[int]:
+    """Choose among the waiting changes of failing documents. Raises NatsRefusedError for none.
+
+    A document's newest change stays unless it has failed, because it may be the correction.
+    """
+    _refuse_in_outage(worker)
+    report, skipped = worker.report, {seq for it in worker.consumers for seq in skipped_seqs(it)}
+    seqs = {seq for it in documents for seq in it if seq != it[-1] or seq in report.failing}
+    if not seqs:
+        raise _refusal(
+            "no replica lists a failing change of this document",
+            f"compare the id with `mnc workers show`, or {_NAME_IT}",
+        )
+    return sorted(seqs - skipped)[:MAX_AT_ONCE]
+
+
+def _refuse_in_outage(worker: Worker) -> None:
+    if worker.report.suggests_outage:
+        raise _refusal(
+            f"the destination may be down ({worker.trouble})",
+            "check the worker's log; if the changes themselves are at fault, pass --sequence for "
+            f"each: {', '.join(map(str, worker.report.failing))}",
+        )
 
 
 def _is_redelivered_alone(worker: Worker) -> bool:

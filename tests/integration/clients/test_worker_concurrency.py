@@ -333,3 +333,9 @@ def test_changes_with_one_key_stay_in_order_across_documents_and_partitions(
     for each in services.reach("handled", key="closed"):
         handled = [it["key"] for it in each.steps("handled")]
         assert handled == ["other", "paid", "packed", "shipped", "closed"], each.name
+
+
+def test_a_change_without_an_order_key_fails_in_the_middle_of_a_batch(unlinked, serve):
+    unlinked.publish({"_id": 1, "order": "a"}, {"_id": "keyless"}, {"_id": 2, "order": "b"})
+    services = serve(unlinked.nats, orders=True, maxAttempts=2, skips=True, **_BATCHES, **_PATIENT)
+    services.expect([1, 2]).reach("skipped", key="keyless")

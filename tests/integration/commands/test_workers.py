@@ -148,6 +148,14 @@ def test_an_interrupted_restart_does_not_lose_the_worker(deploy):
     assert (row["partitions"], row["backlog"]) == (1, 3)
 
 
+def _without_permission_to_create(deploy, start_own_nats):
+    denied = 'permissions: {publish: {deny: "$JS.API.CONSUMER.CREATE.*.*"}}'
+    users = f'{{user: mnc, password: "a-password", {denied}}}, {{user: test, password: test}}'
+    server = start_own_nats(extra_config=f"authorization: {{users: [{users}]}}\nno_auth_user: test")
+    login = {"NATS_USER": "mnc", "NATS_PASSWORD": "a-password"}
+    return deploy(collections=("users",), nats_server=server, **login)
+
+
 def test_restarting_a_worker_keeps_its_consumer_if_the_nats_user_may_not_recreate_it(
     deploy, start_own_nats
 ):
@@ -156,11 +164,7 @@ def test_restarting_a_worker_keeps_its_consumer_if_the_nats_user_may_not_recreat
     Without the permission to create consumers, the command must fail before deleting anything,
     because the consumer holds the application's progress.
     """
-    denied = 'permissions: {publish: {deny: "$JS.API.CONSUMER.CREATE.*.*"}}'
-    users = f'{{user: mnc, password: "a-password", {denied}}}, {{user: test, password: test}}'
-    server = start_own_nats(extra_config=f"authorization: {{users: [{users}]}}\nno_auth_user: test")
-    login = {"NATS_USER": "mnc", "NATS_PASSWORD": "a-password"}
-    deployment = deploy(collections=("users",), nats_server=server, **login)
+    deployment = _without_permission_to_create(deploy, start_own_nats)
     connector = deployment.start_ready()
     with RunningWorker(deployment):
         pass
@@ -227,3 +231,39 @@ def test_a_release_can_add_a_collection_and_be_rolled_back_without_losing_the_ba
     with RunningWorker(deployment, from_now=True) as worker:
         worker.wait_for(["during the rollback"])
     assert worker.handled == ["during the rollback"]
+
+
+def test_new_consumers_are_announced_to_repeat_what_has_overtaken_a_failing_change(deploy):
+    """The new list has a glob, whose collections the worker must then receive."""
+    deployment = deploy(collections=("users", "shop_1"))
+    deployment.start_ready()
+    with RunningWorker(deployment, concurrency=4) as worker:
+        deployment.db.users.insert_many([{"poison": 1}, *({"_id": it} for it in range(30))])
+        worker.wait_for(range(30))
+    for start, effect in (("start", "30 changes and skip 0"), ("now", "0 changes and skip 1\n")):
+        assert f"repeat {effect}" in _run(
+            deployment, "restart", "mailer", "--from", start, exit_code=1
+        )
+    said = _run(deployment, "set-collections", "mailer", "users,shop_*", "-y")
+    assert "start with 31 changes, of which it repeats 30" in said
+    deployment.db.shop_1.insert_one({"_id": "sale"})
+    with RunningWorker(deployment, collection=["users", "shop_*"], concurrency=4) as worker:
+        worker.wait_for([*range(30), "sale"])
+
+
+def test_a_user_who_may_only_acknowledge_can_skip_and_learns_what_is_missing(
+    deploy, start_own_nats
+):
+    deployment = _without_permission_to_create(deploy, start_own_nats)
+    deployment.start_ready()
+    with RunningWorker(deployment, concurrency=4):
+        deployment.db.users.insert_many({"poison": it} for it in range(2))
+
+        def failing():
+            shown = json.loads(deployment.run("workers", "show", "mailer", "--json").stdout)
+            return shown["failing"][1:] and [str(it["sequence"]) for it in shown["failing"]]
+
+        first, second = wait_until(failing, timeout_s=60, what="the report")
+        said = _run(deployment, "skip", "mailer", "--sequence", second, "-y")
+        assert all(it in said for it in ("CONSUMER.CREATE", "restart it", "skipped 1 change\n"))
+        assert "restart" not in _run(deployment, "skip", "mailer", "--sequence", first, "-y")

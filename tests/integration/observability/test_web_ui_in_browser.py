@@ -138,7 +138,7 @@ def test_a_healthy_connector_fills_every_panel(open_tab):
 
 
 def test_the_whole_diagnosis_of_a_worker_fits_on_a_phone(open_tab):
-    text = "all calls fail with ConnectionRefusedError, so the destination may be down; 7 given up"
+    text = "12 changes fail with ConnectionRefusedError, and all calls fail; 7 given up"
     usage = {"bytes": 1, "payload_bytes": 0, "oldest_event_age_s": 1, "full_in_s": None}
     workers = [worker_status("mailer", "orders", "stuck", 38, 90) | {"diagnosis": text}]
     stream = {"stream": "cs", "replicas": 1, "workers": workers, **usage}

@@ -47,6 +47,7 @@ def listed(at_s=0, *, name="mailer", floor=0, held=0, waiting=0, **facts):
             "delivered": position(floor + held, get("repeats", 0), get("delivered_s", 0)),
             "ack_floor": position(floor, 0, get("acknowledged_s", 0)),
             "num_ack_pending": held,
+            "paused": get("is_paused"),
             "num_pending": waiting,
             "num_redelivered": held if get("repeats") else 0,
             "num_waiting": get("pulls", 1),

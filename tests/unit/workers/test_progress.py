@@ -115,9 +115,15 @@ def test_a_worker_is_slow_without_interruption_until_it_catches_up(partition, ve
     [
         ("", "the cause is unknown", False),
         ("1=KeyError", "1 change fails with KeyError, while others succeed", True),
-        ("1=KeyError unsure=1", "no other call shows whether the destination works", True),
+        ("1=KeyError unsure=1", "no other call has succeeded lately", True),
         ("1=A 2=B more=3", "5 changes fail with A, B", True),
-        ("1=A all_fail=1", "all calls fail with A, so the destination may be down", False),
+        ("1=A all_fail=1", "1 change fails with A, and all calls fail", False),
+        ("1=A w2=A idle=0", "2 changes fail with A, while others succeed", True),
+        ("1=A idle=1", "no other call has succeeded lately", True),
+        ("1=ConnectionError idle=0", "while others succeed", False),
+        ("2=A idle=0 slow=1 batch=1", "succeed; the call for sequence 1 hasn't returned", True),
+        ("1=A unsure=1 on_give_up=OSError", "on_give_up fails with OSError", False),
+        ("1=A idle=1 barrier=snapshotEnd", "all changes after the next snapshotEnd wait", True),
         ("slow=1 batch=2", "a batch of 2 changes hasn't returned", False),
     ],
 )
@@ -127,6 +133,35 @@ def test_the_remedy_for_a_stuck_worker_follows_its_report(words, says, advises_s
     assert says in problem.message
     assert says in worker.diagnosis
     assert ("skip" in problem.remedy) == advises_skip
+    assert "log" in problem.remedy.partition("skip")[0]
+
+
+_FULL = {"held": 5, "window": 5, "waiting": 9, "delivered_s": 85}
+_WAITS = {
+    "failures fill the window": ("1=A idle=1", _FULL, "the window is full"),
+    "a backlog flows past a failure": ("1=A idle=0", _FULL, ""),
+    "nothing else is waiting": ("1=A idle=1", _FULL | {"waiting": 0}, ""),
+    "large changes fill it": ("1=A idle=1", {"held": 5, "waiting": 9}, "the window is full"),
+    "a serial call hangs": ("slow=1", _SERIAL | {"waiting": 9}, "they are handled one at a time"),
+}
+
+
+@pytest.mark.parametrize(("words", "facts", "reason"), _WAITS.values(), ids=_WAITS)
+def test_the_diagnosis_says_when_everything_waits(words, facts, reason):
+    diagnosis = glance(90, facts | reported(words, at_s=80)).diagnosis
+    assert diagnosis.partition("all later changes wait, because ")[2] == reason
+
+
+def test_a_paused_consumer_needs_no_more_concurrency():
+    *_, worker = watch(range(0, 300, 10), lambda s: {"waiting": s + 1, "is_paused": True})
+    (problem,) = worker.problems()
+    assert "pause" in worker.diagnosis
+    assert "nats consumer resume cs mailer" in problem.remedy
+
+
+def test_the_failing_changes_are_still_counted_during_a_handover():
+    worker = glance(90, {"held": 2} | reported("1=A 2=A more=5", at_s=80, pin="former"))
+    assert worker.status()["failing_changes"] == 7
 
 
 @pytest.mark.parametrize(

@@ -1,13 +1,14 @@
 """`mnc workers skip` drops no change without evidence, because the worker would never get it."""
 
 import pytest
-from tests.unit.workers.listings import glance, reported
+from tests.unit.workers.listings import glance, reported, stamp
 
 from mnc.errors import NatsRefusedError
-from mnc.workers.skipping import choose_changes
+from mnc.workers.skipping import choose_changes, choose_of_documents
 
 _WINDOW = {"floor": 10, "held": 10}
 _SERIAL = {"floor": 10, "held": 1, "window": 1, "pin": "", "repeats": 5}
+_UNTRIED = "none has been retried.*--sequence"
 _UNKNOWN, _OUTAGE = "doesn't know.*log.*--sequence", "may be down.*--sequence for each: 11"
 
 
@@ -22,17 +23,21 @@ _CASES = {
     "each replica fails once": ([_noted("11=E unsure=11"), _noted("12=E unsure=12")], _OUTAGE),
     "a window has no note": ([_WINDOW | {"repeats": 90}], _UNKNOWN),
     "a batch of one has outlasted deploys": ([_WINDOW | {"held": 1, "repeats": 9}], _UNKNOWN),
-    "a batch hangs": ([_noted("slow=11 batch=10")], "any of them.*timeout"),
+    "a batch hangs": ([_noted("slow=11 batch=10")], "any of the batch's.*timeout"),
     "a call is slow": ([_noted("slow=11 batch=1")], "sequence 11 hasn't returned"),
     "all calls fail": ([_noted("11=E all_fail=1"), _noted()], _OUTAGE),
     "Python can't connect": ([_noted("11=ConnectionRefusedError")], _OUTAGE),
     "Node can't connect": ([_noted("11=ECONNREFUSED")], _OUTAGE),
     "Go can't connect": ([_noted("11=net.OpError")], _OUTAGE),
     "the command is repeated": ([_noted("10=E")], _UNKNOWN),
-    "another replica has taken over": ([_noted(pin="q")], _UNKNOWN),
+    "another replica has taken over": ([_noted(pin="q")], _UNTRIED),
+    "an outage has just ended": ([_noted("w15=E w17=E idle=0")], _UNTRIED),
+    "one has failed again since": ([_noted("w15=E 17=E idle=0")], [17]),
+    "one was skipped": ([_noted() | {"notes": {"mnc.skip": f"{stamp(0)} 9 15"}}], [17]),
+    "it was skipped before a restart": ([_noted() | {"notes": {"mnc.skip": "T 9 15"}}], [15, 17]),
     "the note wasn't renewed": ([_noted(at_s=800)], _UNKNOWN),
     "its writer was the last to run": ([_noted(at_s=9, deliveries=20) | {"pin": ""}], [15, 17]),
-    "another has run since": ([_noted(pin="", deliveries=19) | {"pin": ""}], _UNKNOWN),
+    "another has run since": ([_noted(pin="", deliveries=19) | {"pin": ""}], _UNTRIED),
     "an older mnc has copied the note": ([_noted() | {"created_s": 895}], _UNKNOWN),
     "the note is damaged": ([_WINDOW | {"report": "15=E at=x limit=\x1b deliveries=20"}], _UNKNOWN),
     "a serial replica names its change": ([_noted("11=E unsure=11", pin="") | _SERIAL], [11]),
@@ -72,3 +77,9 @@ def test_only_the_oldest_change_can_be_named_if_an_acknowledgement_covers_all_ea
     assert choose_changes(worker, 11, named=[11]) == [11]
     with pytest.raises(NatsRefusedError):
         choose_changes(worker, 11, named=[12])
+
+
+def test_a_documents_newest_change_stays_unless_it_has_failed():
+    assert choose_of_documents(glance(900, _noted()), [[15, 16, 30, 31], [17]]) == [15, 16, 17, 30]
+    with pytest.raises(NatsRefusedError, match=_OUTAGE):
+        choose_of_documents(glance(900, _noted("11=E all_fail=1")), [[11, 12]])
