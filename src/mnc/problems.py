@@ -178,6 +178,13 @@ class Kind(Enum):
         "start or restart its service, or run `mnc workers remove NAME` if it is abandoned",
         "commands.md#manage-workers",
     )
+    CONSUMER_CUT_OFF = _Definition(
+        "warning",
+        "a consumer's collection is published to another stream, or to subjects that its filter "
+        "can't match",
+        "undo the change of the settings, or move the consumer",
+        "teams.md#a-consumer-is-cut-off",
+    )
     CONSUMER_SLOW = _Definition(
         "warning",
         "a worker is more than a minute behind, and isn't catching up",
@@ -390,7 +397,7 @@ class Kind(Enum):
     )
     FILTER_INEFFECTIVE = _Definition(
         "warning",
-        "a pipeline, an exclusion or the path of a field can't have its intended effect",
+        "a filter, an exclusion or a setting that names a field can't have its intended effect",
         "correct the setting, and check the result with `mnc check` and `mnc preview`",
         "events.md#filters-without-their-intended-effect",
     )

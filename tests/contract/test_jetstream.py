@@ -40,6 +40,8 @@ async def test_an_existing_stream_keeps_the_settings_that_its_operator_chose(jet
     (told,) = (line for line in logs if line["event"] == "stream.subjects_added")
     assert f"{jetstream.name}_position.*" in told["reason"]
     assert "NATS_STREAM_NAME" in told["remedy"]
+    (told,) = (line for line in logs if line["event"] == "stream.flags_added")
+    assert "allow_msg_ttl = true" in told["remedy"]
     after = await _config(jetstream)
     changed = {name for name in {*before, *after} if before.get(name) != after.get(name)}
     assert changed <= {

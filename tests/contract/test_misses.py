@@ -103,9 +103,11 @@ async def test_a_list_of_fields_needs_one_that_the_collection_has(causes):
 
 
 async def test_a_field_that_is_too_rare_for_the_sample_is_no_mistake(causes, mongo, monkeypatch):
-    monkeypatch.setattr(misses, "SAMPLE", {"$match": {"status": "done"}})
     monkeypatch.setattr(misses, "_SEARCH_S", 60)
-    mongo.database.jobs.insert_one({"failed": True})
+    mongo.database.jobs.insert_many({"failed": True} if it == 600 else {} for it in range(1200))
+    assert causes(mongo_pipeline=[{"$match": {"fullDocument.failed": True}}]) == []
+    assert causes(mongo_query={"failed": False}) == []
+    assert causes(mongo_query={"failed": True, "a": 1}) == ["the documents lack the field a"]
     assert causes(mongo_query={"failed": True}, mongo_watch_updates_of="failed") == []
 
 

@@ -41,6 +41,21 @@ def test_the_query_with_an_operator_is_the_same_in_each_format(tmp_path):
     assert _read(tomllib.loads(_block(page, "# mnc.toml"))["mongo_query"]) == _QUERY
 
 
+def test_a_second_connector_has_the_same_settings_in_compose_and_helm(tmp_path):
+    page = "docs/teams.md"
+    service = yaml.safe_load(_block(page, "services:"))["services"]["copies"]
+    lines = [
+        it for name in service["env_file"] for it in _block(page, f"# {name}").splitlines()[1:]
+    ]
+    variables = dict(_through_compose(it).split("=") for it in lines)
+    shared, own = (yaml.safe_load(_block(page, f"# {it}.yaml")) for it in ("shared", "copies"))
+    manifests = templated(shared | {"settings": shared["settings"] | own["settings"]}, tmp_path)
+    (config_map,) = (it for it in manifests if it["kind"] == "ConfigMap")
+    assert variables["MONGO_EXCLUDE_FIELDS"] == "card"
+    assert variables.items() <= config_map["data"].items()
+    assert variables.keys().isdisjoint(service["environment"])
+
+
 def test_the_shell_examples_survive_compose_and_need_no_post_images():
     pages = "".join(it.read_text() for it in (ROOT / "README.md", *ROOT.glob("docs/*.md")))
     examples = re.findall(r"export (MONGO_QUERY|MONGO_PIPELINE)='(.*?)'", pages)

@@ -54,6 +54,7 @@ TIMERS = {
     "stalls": {"capture.progress.STALL_S": 12},
     "workers": {"workers.progress._PATIENCE_S": 3, "workers.progress._ABSENT_S": 3},
     "watches": {
+        "service.health.cut_off_watch._INTERVAL_S": 1,
         "service.health.dead_letter_watch._INTERVAL_S": 1,
         "service.health.loss_watch._INTERVAL_S": 0.5,
         "service.health.oplog_watch._INTERVAL_S": 1,

@@ -49,7 +49,7 @@ async def check_filters(
             await _add_misses(mongo, settings, watched, missed)
     hints = [*post_image_hints(settings)]
     for miss, names in missed.items():
-        (mistakes if miss.cause else hints).append(miss.reason(format_names(names)))
+        (mistakes if miss.is_mistake else hints).append(miss.reason(format_names(names)))
     filters, fields = Check("MongoDB", "filters"), Check("MongoDB", "hidden fields")
     kind = Kind.FILTER_INEFFECTIVE
     return [

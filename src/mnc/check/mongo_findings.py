@@ -3,7 +3,6 @@
 Unless a docstring says otherwise, an argument is None if the user lacks the privilege to read it.
 """
 
-import json
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -20,6 +19,7 @@ from mnc.formatting import (
     format_version,
 )
 from mnc.model import ClusterTime
+from mnc.mongo.filters.images import missing_images
 from mnc.problems import Kind, kind_of
 
 _TESTED_VERSION = (6, 0)
@@ -311,11 +311,13 @@ def collections(
     return check.ok(f"{format_names(watched)} in {format_databases(databases)}")
 
 
-def images(wanting: Sequence[str], lacking: Sequence[str] | None) -> Finding:
+def images(
+    wanting: Sequence[str], lacking: Sequence[str] | None, misled: Sequence[str] = ()
+) -> Finding:
     """Warn if pre- and post-images are disabled for collections whose settings need them.
 
     `wanting` are the collections that need them, and `lacking` is the subset that has them
-    disabled.
+    disabled. `misled` are their `misled_settings`.
     """
     check = Check("MongoDB", "images")
     if lacking is None:
@@ -323,14 +325,8 @@ def images(wanting: Sequence[str], lacking: Sequence[str] | None) -> Finding:
             "this user lacks the privilege to see if pre- and post-images are enabled"
         )
     if lacking:
-        collection = lacking[0].split(".", 1)[-1]
-        return check.warning(
-            f"{format_names(lacking)}: pre- and post-images are disabled, but the settings need "
-            "them",
-            "run this for each collection, in its database: db.runCommand({collMod: "
-            f"{json.dumps(collection, ensure_ascii=False)}, "
-            "changeStreamPreAndPostImages: {enabled: true}})",
-        )
+        why = missing_images(lacking, misled)
+        return check.warning(why.message, why.remedy, Kind.FILTER_INEFFECTIVE if misled else None)
     return check.ok(f"pre- and post-images are enabled for {format_names(wanting)}")
 
 

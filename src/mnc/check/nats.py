@@ -4,7 +4,7 @@ NATS doesn't answer a request that the user lacks the permission for, so such a 
 the deadline. Requests are therefore sent concurrently.
 """
 
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any
@@ -18,6 +18,7 @@ from mnc.concurrency.fan_out import for_each
 from mnc.config import OversizePolicy, Retention, Settings
 from mnc.encode.subject import dead_letter_subject, marker_subject
 from mnc.errors import NatsError, NatsRefusedError, NatsUnavailableError, StreamMissingError
+from mnc.formatting import format_names
 from mnc.json_text import from_json, to_json
 from mnc.model import Namespace
 from mnc.nats.config import retention, stream_config
@@ -61,6 +62,7 @@ from mnc.nats.setup.remote_stream import check_remote_stream
 from mnc.nats.setup.republishing import check_republishing
 from mnc.position.model import BucketGeneration, StreamPosition
 from mnc.problems import Kind
+from mnc.workers.cut_off import CutOffSearch, StreamRecord
 
 _Answer = dict[str, Any]
 
@@ -78,7 +80,12 @@ _RISKS: tuple[OversizePolicy, ...] = ("stop", "deadletter", "objectstore")
 
 
 async def check_nats(
-    session: NatsSession, settings: Settings, watched: Sequence[Namespace], *, timeout_s: float
+    session: NatsSession,
+    settings: Settings,
+    watched: Sequence[Namespace],
+    *,
+    timeout_s: float,
+    read_records: Callable[[], Awaitable[Mapping[str, StreamRecord]]],
 ) -> tuple[list[Finding], Markers | None]:
     """Check NATS and each stream, within `timeout_s` seconds or a little more.
 
@@ -106,9 +113,12 @@ async def check_nats(
     # Read these before sending requests, because unanswered requests may make the session
     # reconnect.
     found, max_payload_bytes = await session.call(_server), session.max_payload_bytes
+    records: Mapping[str, StreamRecord] = {}
     async with trio.open_nursery() as nursery:
         for checks in streams.values():
             nursery.start_soon(checks.run)
+        with trio.move_on_at(deadline):
+            records = await read_records()
     for name, checks in streams.items():
         prefix = f"stream {name}: " if len(streams) > 1 else ""
         found += (replace(it, found=prefix + it.found) for it in checks.findings)
@@ -130,6 +140,8 @@ async def check_nats(
     found += findings.server_storage(needed, known)
     if len(answered) < len(streams):
         return found, None
+    for name, record in records.items():
+        found += await streams[settings.nats_stream_name].cut_off_consumers(name, record)
     markers: dict[Namespace, StreamPosition | NatsError] = {}
     for checks in answered.values():
         markers.update(checks.markers or {})
@@ -241,10 +253,12 @@ class _StreamChecks:
                 moved_to=moved_to,
             ),
             findings.stream(self._stream, info, stored, flags=flags, may_add=not without_batches),
+            *findings.declared_flags(config, () if without_batches else flags),
             findings.subjects(stored, self._overlapping(names), moved_to=moved_to),
             *findings.copies(self._stream, copies_of(self._stream, configs)),
             await self._replicas(expected, info, is_clustered=is_clustered),
         ]
+        self.findings += findings.takeovers(self._kv_buckets(), others)
         if info is None:
             self.findings.append(findings.limits(expected))
             return
@@ -370,6 +384,29 @@ class _StreamChecks:
         check = Check("NATS", "consumer filter")
         exposures = [exposure_of(it.name, info.config) for it in listed if is_exposed(it, info)]
         return [check.warning(why.message, why.remedy, kind) for kind, why in exposures]
+
+    async def cut_off_consumers(self, stream: str, record: StreamRecord) -> Sequence[Finding]:
+        """Name the consumers of any stream that the settings cut off. Call it after `run`."""
+        check, subject = Check("NATS", "cut off"), consumer_list(stream)
+        api = StreamApi(self._session, stream=stream, timeout_s=self._left_s())
+        if (denied := self._denied([subject])) is not None and not denied:
+            with suppress(NatsError), trio.move_on_after(self._left_s()):
+                try:
+                    listed, _ = await ConsumerLister(api).all()
+                except StreamMissingError:
+                    return []
+                reasons = (await CutOffSearch(api, self._settings, record).find(listed)).values()
+                kind = Kind.CONSUMER_CUT_OFF
+                return [check.warning(it.message, it.remedy, kind) for it in reasons]
+        if not record.left_at_s:
+            return []
+        keys = format_names(sorted(map(self._settings.key_of, record.left_at_s)))
+        return [
+            check.unknown(
+                f"stream {stream} no longer gets {keys}, and its consumers can't be listed",
+                f"check them yourself, or permit this user to publish to {subject}",
+            )
+        ]
 
     async def _retention(
         self,

@@ -3,7 +3,7 @@
 Unless a docstring says otherwise, an argument is None if the server didn't report it.
 """
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import assert_never
 
 from mnc.check.finding import Check, Finding, Level
@@ -12,6 +12,7 @@ from mnc.errors import NatsError
 from mnc.formatting import format_bytes, format_duration, format_names, format_version
 from mnc.nats.config import stream_config, stream_usage
 from mnc.nats.config.account import Account, NewStream, Quota, shortages
+from mnc.nats.config.bucket_config import WantedBucket, takeover
 from mnc.nats.config.retention import Difference, full_limit_bytes, retention_in
 from mnc.nats.config.stream_config import (
     RECOMMENDED_NATS,
@@ -116,6 +117,22 @@ def stream(
     lacks = stream_config.lacking(config, stored, flags=flags) if may_add else ()
     adds = f"; if it is allowed to, mnc serve will add {', '.join(lacks)}" if lacks else ""
     return check.ok(f"{name} has {info.state.messages} messages{adds}")
+
+
+def declared_flags(config: StreamConfig | None, flags: Sequence[str]) -> Iterator[Finding]:
+    """Warn if `mnc serve` will add any of these flags to a stream that somebody has declared."""
+    if config is not None and (
+        why := stream_config.undeclared_flags(config, config.with_flags(flags))
+    ):
+        yield Check("NATS", "declaration").warning(why.message, why.remedy)
+
+
+def takeovers(buckets: Iterable[WantedBucket], streams: Iterable[StreamInfo]) -> Iterator[Finding]:
+    """Warn about the first bucket that `mnc serve` will take over from another stream."""
+    infos = {it.config.name: it for it in streams}
+    if reasons := [why for it in buckets if (why := takeover(it, infos.get(it.bucket_stream)))]:
+        more = f", like {len(reasons) - 1:,} more" if reasons[1:] else ""
+        yield Check("NATS", "buckets").warning(reasons[0].message + more, reasons[0].remedy)
 
 
 def subjects(

@@ -33,7 +33,7 @@ def exposed_fields(settings: Settings, watched: Collection[Namespace] = ()) -> S
     } - {()}
     found = {*_empty_allow_list(settings, "at the top level")}
     for first, *others in matches:
-        own, name = sections[first].over(settings), _name(sections, first)
+        own, name = sections[first].over(settings), section_name(sections, first)
         found.update(_empty_allow_list(sections[first], f"in {name}"))
         if paths := _published(settings, own):
             problem = (
@@ -52,8 +52,8 @@ def exposed_fields(settings: Settings, watched: Collection[Namespace] = ()) -> S
             is_exception = is_default and bool(sections[first].mongo_include_fields)
             if lost := [*_lost(written, own, is_exception=is_exception)]:
                 problem = (
-                    f"{name} takes precedence over {_name(sections, other)}, and publishes what "
-                    f"that section hides: {', '.join(lost)}"
+                    f"{name} takes precedence over {section_name(sections, other)}, and "
+                    f"publishes what that section hides: {', '.join(lost)}"
                 )
                 remedy = (
                     "only the first matching section applies: reorder the sections, repeat the "
@@ -63,7 +63,8 @@ def exposed_fields(settings: Settings, watched: Collection[Namespace] = ()) -> S
     return sorted(found)
 
 
-def _name(sections: Sequence[Section], index: int) -> str:
+def section_name(sections: Sequence[Section], index: int) -> str:
+    """Return how messages refer to a section."""
     return f"the section collections[{index}] ({','.join(sections[index].match)})"
 
 

@@ -380,6 +380,21 @@ def workers_that_one_change_kills(scene):
     _wait_for_good_changes(services)
 
 
+@incident("consumer_cut_off", "worker mailer")
+def collection_that_moves_away_from_its_worker(scene):
+    path = scene.folder / "mnc.toml"
+    path.write_text("")
+    scene.deploy(MNC_CONFIG=str(path)).start()
+    worker = _start_worker(scene)
+    path.write_text('collections = [{match = "users", nats_stream_name = "audit"}]')
+    scene.restart()
+    scene.db.users.insert_one({"_id": 1})
+    yield
+    path.write_text("")
+    scene.restart()
+    worker.wait_for([1])
+
+
 @incident("consumer_slow", "raise its concurrency")
 def worker_that_falls_ever_further_behind(scene):
     scene.deploy().start()

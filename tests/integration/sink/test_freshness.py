@@ -187,3 +187,23 @@ def test_a_freshness_time_received_during_a_reload_applies_when_the_reload_finis
     claims.add(Claim(1, 10, before))
     claims.advance(Progress("11@1", complete=False))
     assert claims.advance(Progress("15@1", complete=True)).source_until == before
+
+
+def test_a_table_is_not_current_once_its_collection_has_another_stream(
+    make_world, start_own_nats, tmp_path
+):
+    world = make_world(
+        collections=["users", "movies", "orders"], nats_server=start_own_nats(), make_stream=False
+    )
+    deployment = world.deployment
+    connector = deployment.start_ready()
+    world.monitored_sink("users", "movies", "orders")
+    _wait_until_current(world, "users")
+    (config := tmp_path / "mnc.toml").write_text(
+        'collections = [{match = "users", nats_stream_name = "audit"}]'
+    )
+    deployment.settings["MNC_CONFIG"] = str(config)
+    assert "a sink or another temporary consumer" in deployment.run("check").stdout
+    connector.terminate()
+    deployment.start_ready()
+    assert _is_stuck(world, "users")

@@ -1,4 +1,4 @@
-"""Have MongoDB evaluate the filters in the settings.
+"""Have MongoDB evaluate the filters in the settings, and check that they fit the collections.
 
 | Module | Contents |
 | --- | --- |
@@ -6,7 +6,12 @@
 | `pipeline` | MONGO_PIPELINE, as stages of a change stream or a snapshot |
 | `lenient_expression` | that pipeline's expressions, rewritten to tolerate missing fields |
 | `query` | MONGO_QUERY, which drops events or turns them into deletes |
-| `probes` | paths and exclusions that match nothing in any collection |
+| `sample` | a bounded number of a collection's documents |
+| `probes` | paths and exclusions that match nothing in any collection; missing images |
 | `misses` | the filters that pass nothing of one collection |
 | `expectations` | the fields and types that a query needs in order to match |
+| `census` | the fields and types of a few documents |
+| `drift` | the named fields that have vanished, or changed their type |
+| `images` | the settings that need pre- and post-images |
+| `collection_probe` | one collection's misses, drift and images, while the service runs |
 """

@@ -10,14 +10,16 @@ module doesn't know, such as `$expr`, so a doubt never raises an alert.
 
 import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime
-from itertools import accumulate
+from itertools import accumulate, takewhile
 from typing import Any, Final
 from uuid import UUID
 
 from bson import Decimal128, ObjectId, Regex, Timestamp
 from bson.datetime_ms import DatetimeMS
+
+from mnc.config import CollectionSettings, pipeline_stages
 
 Query = Mapping[str, Any]
 
@@ -90,6 +92,19 @@ def expectations(query: Query) -> Iterator[Expectation]:
             yield from (it for part in value for it in expectations(part))
         elif not name.startswith("$"):
             yield from _of_condition(name, value)
+
+
+def leading_query(own: CollectionSettings) -> Query:
+    """Return the pipeline's first conditions. Later ones may test fields that a stage computes."""
+    leading = takewhile(lambda it: "$match" in it, pipeline_stages(own.mongo_pipeline))
+    return {"$and": [{}, *(it["$match"] for it in leading)]}
+
+
+def within_document(of_event: Expectation) -> Expectation | None:
+    """Return what a condition on events expects of documents, if anything."""
+    root, _, path = of_event.path.partition(".")
+    is_of_document = path and root in {"fullDocument", "fullDocumentBeforeChange"}
+    return replace(of_event, path=path) if is_of_document else None
 
 
 def without_unmet(query: Query, unmet: Mapping[Expectation, str]) -> tuple[Query, Sequence[str]]:

@@ -6,12 +6,12 @@ from functools import partial
 from itertools import islice, product
 from typing import Final, NamedTuple
 
-import pymongo
 import trio
 from pymongo.errors import OperationFailure
 
 from mnc.config import Selections, Settings
 from mnc.config.filter_mistakes import (
+    copied_paths,
     doubtful_paths,
     doubtful_update_tests,
     exclusion_mistakes,
@@ -22,17 +22,12 @@ from mnc.config.filter_mistakes import (
 from mnc.errors import Reason
 from mnc.model import Namespace
 from mnc.mongo.connection.client import MongoConnection
+from mnc.mongo.filters.sample import Sample
 
 ListCollections = Callable[[Selections], Awaitable[Sequence[Namespace]]]
 
 MAX_COLLECTIONS: Final = 20
 """How many collections to sample for one path or pipeline."""
-
-SAMPLE: Final = {"$sample": {"size": 1000}}
-"""Reading all documents could take hours."""
-
-SAMPLE_S: Final = 5.0
-"""Unlike other deadlines, this one doesn't grow: a probe must not burden an overloaded server."""
 
 
 async def find_setting_mistakes(
@@ -92,6 +87,7 @@ async def find_absent_paths(
     found, doubtful = await find_fields(connection, fields), doubtful_paths(settings, watched)
     hidden = {path for own in paths for path in own.hidden_fields}
     of_updates = {path: setting for own in paths for setting, path in updated_paths(own)}
+    copied = {path: setting for own in paths for setting, path in copied_paths(own)}
     others = []
     for path, is_present in found.items():
         if not is_present and path not in doubtful:
@@ -100,6 +96,8 @@ async def find_absent_paths(
                 verb, names = "hiding", "MONGO_EXCLUDE_FIELDS or MONGO_MASK_FIELDS"
             elif path in of_updates:
                 verb, names = "listing", of_updates[path]
+            elif path in copied:
+                verb, names = "naming", copied[path]
             problem = f"no sampled document has the field {path}, so {verb} it has no effect"
             if names == "MONGO_WATCH_UPDATES_OF":
                 problem = (
@@ -142,17 +140,30 @@ def _has(
 
     Returns None if no query can name its path.
     """
-    stages: Sequence[Mapping[str, object]] = [
-        SAMPLE,
-        {"$match": {path: {"$type": kind} if kind else {"$exists": True}}},
-        {"$limit": 1},
-        {"$project": {"_id": 1}},
-    ]
+    query = {path: {"$type": kind} if kind else {"$exists": True}}
     try:
-        with pymongo.timeout(SAMPLE_S):
-            reply = connection.read(namespace, "aggregate", pipeline=stages, cursor={})
-        return bool(reply["cursor"]["firstBatch"])
+        return Sample.wide(connection, namespace).has(query)
     except OperationFailure as error:
         if error.code not in _INVALID_PATH:
             raise
         return None
+
+
+def without_images(
+    connection: MongoConnection, namespaces: Sequence[Namespace]
+) -> Sequence[Namespace]:
+    """Return the collections that exist with their images disabled.
+
+    Blocking. Raises PyMongoError, also if the user lacks the privilege listCollections.
+    """
+    lacking = []
+    for database in {it.database for it in namespaces}:
+        names = [it.collection for it in namespaces if it.database == database]
+        # Only for a single name does MongoDB skip the database's other collections.
+        wanted = {"name": names[0] if len(names) == 1 else {"$in": names}}
+        lacking += [
+            Namespace(database, each["name"])
+            for each in connection.client[database].list_collections(filter=wanted)
+            if not each["options"].get("changeStreamPreAndPostImages", {}).get("enabled")
+        ]
+    return lacking

@@ -19,7 +19,7 @@ from typing import Any, Final, NamedTuple, Self
 
 from mnc.config import Retention, Settings
 from mnc.encode.subject import SubjectTemplate
-from mnc.errors import NatsRefusedError
+from mnc.errors import NatsRefusedError, Reason
 from mnc.model import NO_MESSAGE, Namespace, StreamSeq
 from mnc.nats.config.stream_config import moves
 from mnc.nats.config.stream_info import StreamConfig, StreamInfo, SubjectMapping
@@ -316,6 +316,23 @@ def _is_filled_from(found: StreamInfo, events: StreamInfo, wanted: WantedBucket)
     if transforms[: len(expected)] != expected:
         return False
     return BucketMetadata.of(found).stream_created in {None, events.created}
+
+
+def takeover(wanted: WantedBucket, found: StreamInfo | None) -> Reason | None:
+    """Return a warning if the collection's bucket is filled from another stream.
+
+    That is normal after a move, but the other stream may also belong to a running connector.
+    """
+    if found is None or _taken(found, wanted, was_right=False):
+        return None
+    others = [source.name for source in found.config.sources if source.name != wanted.stream]
+    if not others:
+        return None
+    return Reason(
+        f"this connector takes over the bucket {wanted.name} from stream {others[0]}",
+        f"if another connector still publishes {wanted.collection} to {others[0]}, unset "
+        "NATS_KV_BUCKET here, or choose another name pattern",
+    )
 
 
 def _taken(found: StreamInfo, wanted: WantedBucket, *, was_right: bool) -> NatsRefusedError | None:

@@ -8,10 +8,10 @@
 | `oplog_watch` | how long each position has until it leaves the oplog |
 | `consumer_watch` | workers that are stuck or stopped, or whose events retention removes |
 | `consumer_losses` | keeps their losses in the record |
+| `cut_off_watch` | consumers that their collection's events no longer reach |
 | `loss_watch` | the recorded losses, and their automatic repair |
 | `dead_letter_watch` | the dead letters in the streams |
-| `filter_watch` | pipelines, exclusions and paths that can't have their intended effect |
-| `misfit_watch` | filters that pass nothing, because they don't fit a collection |
+| `field_watch` | filters and other settings that don't fit the collections and their fields |
 | `peer_watch` | the settings and the problems of the other instances |
 
 `mnc.problems` defines the kinds of problems.

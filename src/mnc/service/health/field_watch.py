@@ -1,0 +1,190 @@
+"""Reports the settings that don't fit the collections and their fields, or no longer do.
+
+There are two jobs. A *review* examines the settings as a whole, and a *probe* examines one owned
+collection. One task does both, and rests after each job. That is the instance's budget: with
+thousands of collections, each waits longer for its turn, and MongoDB has no more to do.
+"""
+
+import math
+from collections import OrderedDict
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from typing import Final
+
+import structlog
+import trio
+
+from mnc.concurrency.fan_out import in_turns
+from mnc.config import Selections, Settings
+from mnc.config.filter_mistakes import (
+    doubtful_paths,
+    doubtful_update_tests,
+    listed_paths,
+    post_image_hints,
+    setting_mistakes,
+)
+from mnc.config.idle_settings import idle_settings
+from mnc.errors import Reason, SourceError
+from mnc.lifecycle import Lifecycle, Lifecycles
+from mnc.model import Namespace
+from mnc.mongo.connection.client import MongoConnection
+from mnc.mongo.filters.collection_probe import CollectionProbe, needs_probes
+from mnc.mongo.filters.probes import (
+    find_absent_paths,
+    find_exclusion_mistakes,
+    find_setting_mistakes,
+)
+from mnc.mongo.read.discovery import watched_collections
+from mnc.problems import Kind, Problem
+
+_REVIEW_S: Final = 600.0
+_RETRY_S: Final = 30.0
+_PROBE_S: Final = 5.0
+"""The least time between two routine probes of a collection."""
+
+_REST_S: Final = 1.0
+_URGENT_REST_S: Final = 0.1
+"""The least rest before a routine probe, and before that of a collection that is new or changed."""
+
+_REST_FACTOR: Final = 4
+_MAX_REST_S: Final = 30.0
+"""The rest is `_REST_FACTOR` times as long as the job, unless the job waited for an outage."""
+
+_MAX_LOGGED: Final = 100
+"""Thousands of collections may deserve the same hint."""
+
+_URGENT: Final = -math.inf
+
+
+@dataclass(slots=True, eq=False)
+class _Turn:
+    """A collection that waits for its next probe."""
+
+    lane: Lifecycle
+    probe: CollectionProbe
+    signs: object = None
+    """What the lane had seen when the collection last became urgent."""
+    due_at: float = _URGENT
+
+
+class FieldWatch:
+    """Reviews the settings, and notes the results of probes in the collections' lifecycles."""
+
+    def __init__(
+        self,
+        mongo: MongoConnection,
+        settings: Settings,
+        lanes: Lifecycles,
+        entries: Callable[[], Sequence[str]],
+    ) -> None:
+        """`entries` returns the present MONGO_WATCH_COLLECTIONS."""
+        self._mongo = mongo
+        self._settings = settings
+        self._lanes = lanes
+        self._entries = entries
+        self._queue = OrderedDict[Namespace, _Turn]()
+        self._of_settings = setting_mistakes(settings)
+        self._of_exclusions: Sequence[Reason] = ()
+        self._of_paths: Sequence[Reason] = ()
+        self._sampled: Sequence[Namespace] | None = None
+        """The collections at the last review that read documents."""
+        self._has_news = False
+        """Whether a probe has seen something new since then."""
+        self._logged = set[Reason]()
+
+    def problems(self) -> Iterator[Problem]:
+        """Yield a problem for each mistake that the review has found."""
+        for reason in (*self._of_settings, *self._of_exclusions, *self._of_paths):
+            yield Problem(Kind.FILTER_INEFFECTIVE, reason)
+
+    async def run(self) -> None:
+        """Run until cancelled."""
+        settings, reviewed, review_at = self._settings, None, _URGENT
+        self._log(*self._of_settings, *post_image_hints(settings), *idle_settings(settings))
+        while True:
+            began_at, entries = trio.current_time(), self._entries()
+            with suppress(SourceError):  # the lanes report it
+                if began_at >= review_at or entries != reviewed:
+                    reviewed, review_at = entries, began_at + _RETRY_S
+                    await self._review(entries)
+                    review_at = began_at + _REVIEW_S
+                elif began_at >= self._due_at:
+                    await self._probe_next()
+            rest_s = min(_REST_FACTOR * (trio.current_time() - began_at), _MAX_REST_S)
+            if any(map(needs_probes, settings.for_sections)):
+                await self._follow_lanes()
+            await trio.sleep(max(rest_s, _URGENT_REST_S if self._due_at == _URGENT else _REST_S))
+
+    def _log(self, *reasons: Reason) -> None:
+        log = structlog.get_logger()
+        for reason in reasons:
+            if reason not in self._logged:
+                self._logged.add(reason)
+                log.warning("settings.misread", problem=reason.message, remedy=reason.remedy)
+
+    # --- probes ----------------------------------------------------------------------------------
+
+    @property
+    def _due_at(self) -> float:
+        return next((it.due_at for it in self._queue.values()), math.inf)
+
+    async def _follow_lanes(self) -> None:
+        """Put a collection first if it is new or was replaced, or its query has new evidence."""
+        async for namespace, lane in in_turns(self._lanes.changes(self).items()):
+            own, turn = self._settings.for_collection(namespace), self._queue.get(namespace)
+            if lane is None or not needs_probes(own):
+                self._queue.pop(namespace, None)
+                continue
+            if turn is None or turn.lane is not lane:
+                probe = CollectionProbe(self._mongo, namespace, own)
+                turn = self._queue[namespace] = _Turn(lane, probe)
+            signs = lane.query_evidence, lane.boundaries, lane.untold_operations.total()
+            if signs != turn.signs:
+                turn.signs, turn.due_at = signs, _URGENT
+                self._queue.move_to_end(namespace, last=False)
+
+    async def _probe_next(self) -> None:
+        turn, now = next(iter(self._queue.values())), trio.current_time()
+        lane, turn.due_at = turn.lane, now + _PROBE_S
+        self._queue.move_to_end(lane.namespace)
+        published = lane.take_published()
+        found = await self._mongo.ask_source(turn.probe.run, lane.query_evidence, published, now)
+        lane.probed(found.mistakes)
+        self._has_news |= found.has_news
+        if len(self._logged) < _MAX_LOGGED:
+            self._log(*found.hints)
+
+    # --- the review ------------------------------------------------------------------------------
+
+    async def _review(self, entries: Sequence[str]) -> None:
+        mongo, settings = self._mongo, self._settings
+        self._of_exclusions = await find_exclusion_mistakes(
+            partial(watched_collections, mongo), settings, entries
+        )
+        self._log(*self._of_exclusions)
+        if not (
+            settings.collections or any(listed_paths(settings)) or doubtful_update_tests(settings)
+        ):
+            return
+        reserved = (settings.mongo_resume_tokens_collection,)
+        selections = Selections.of(entries, home=settings.mongo_database, reserved=reserved)
+        watched = await watched_collections(mongo, selections)
+        # A new document can reveal a mistake, or show that an odd name is real.
+        if self._has_news or self._of_paths or watched != self._sampled:
+            await self._review_documents(watched)
+            self._sampled, self._has_news = watched, False
+
+    async def _review_documents(self, watched: Sequence[Namespace]) -> None:
+        mongo, settings = self._mongo, self._settings
+        try:
+            self._of_paths, others = await find_absent_paths(mongo, settings, watched)
+        except SourceError:
+            if self._sampled is not None:
+                raise
+            # One collection that can't be sampled must not hide a mistake.
+            self._of_paths, others = [*doubtful_paths(settings, watched).values()], ()
+        self._log(*self._of_paths, *others)
+        self._of_settings = await find_setting_mistakes(mongo, settings, watched)
+        self._log(*self._of_settings)
