@@ -42,7 +42,8 @@ def _images(*, enabled):
 _BROKEN = {
     "query, renamed": (_QUERY, [_rename("kind", "_t"), "delete"], "which now have _t"),
     "query, slow migration": (_QUERY, [_insert("kind", _t="car"), "update"], "now have _t"),
-    "query, no longer written": (_QUERY, [_insert("kind")], "has vanished"),
+    "query, no longer written": (_QUERY, ["insert", _insert("kind")], "has vanished"),
+    "query, removed": (_QUERY, [_update(unset={"kind": 1}), _insert("kind")], "has vanished"),
     "query, retyped": (_QUERY, [_update(set={"kind": 1})], "now has the type number"),
     "query, misspelt": ({"mongo_query": {"knid": "car"}}, [], "lack the field knid"),
     "query, first value": ({"mongo_query": {"a": 1}}, [_insert(a=None), _insert(a="1")], "type"),
@@ -67,6 +68,7 @@ _BROKEN = {
 }
 _CORRECT = {
     "query, no match": (_QUERY, [_update(set={"kind": "bus"})]),
+    "query, set later": (_QUERY, ["update", _insert("kind")]),
     "query, null": (_QUERY, [_update(set={"kind": None})]),
     "query, array": (_QUERY, [_update(set={"kind": ["car"]})]),
     "query, other number": ({"mongo_query": {"seats": 4}}, [_update(set={"seats": 4.5})]),

@@ -103,6 +103,8 @@ class FakeJetStream:
                 return {"streams": len(self.streams), "storage": 0, "limits": limits}
             case ["STREAM", "NAMES"]:
                 return {"streams": list(self.streams)}
+            case ["CONSUMER", "LIST", _]:
+                return {"total": 0, "limit": 256}  # this fake has no consumers
             case ["STREAM", "CREATE", name]:
                 if body.get("num_replicas", 1) > 1 and not self._is_cluster:
                     raise _ApiError(10074, "replicas > 1 not supported in non-clustered mode", 500)

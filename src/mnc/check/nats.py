@@ -4,6 +4,7 @@ NATS doesn't answer a request that the user lacks the permission for, so such a 
 the deadline. Requests are therefore sent concurrently.
 """
 
+from collections import defaultdict
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -145,7 +146,23 @@ async def check_nats(
     markers: dict[Namespace, StreamPosition | NatsError] = {}
     for checks in answered.values():
         markers.update(checks.markers or {})
-    return found, markers
+    return [*found, *_other_publishers(settings, markers)], markers
+
+
+def _other_publishers(settings: Settings, markers: Markers) -> Iterator[Finding]:
+    """Warn if another connector was the last to publish a collection to the same stream."""
+    keys = defaultdict[tuple[str, str], list[str]](list)
+    for namespace, position in markers.items():
+        marker = position.marker if isinstance(position, StreamPosition) else None
+        if marker and marker.connector and marker.connector != settings.raft_cluster_name:
+            keys[marker.connector, settings.stream_of(namespace)].append(settings.key_of(namespace))
+    for (connector, stream), names in keys.items():
+        yield Check("NATS", "other connector").warning(
+            f"the connector with RAFT_CLUSTER_NAME={connector} last published "
+            f"{format_names(names)} to stream {stream}",
+            "unless this connector replaces that one, give it its own NATS_STREAM_NAME, or its "
+            "retention, payloads and snapshots apply to that stream's consumers too",
+        )
 
 
 class _StreamChecks:

@@ -60,8 +60,12 @@ class Choice(NamedTuple):
         if self.named:
             if not report.failing.keys() >= seqs:
                 tell("if the handler hangs on that change, restart the worker's process")
-        elif self.document_id is not None and len(seqs) == MAX_AT_ONCE:
-            tell("the document may have more changes; repeat the command if the next one fails")
+        elif self.document_id is not None and max(seqs, default=0) not in report.failing:
+            kept = "further changes were" if len(seqs) == MAX_AT_ONCE else "newest change was"
+            tell(
+                f"the document's {kept} kept; repeat the command if `mnc workers show` lists "
+                "another failure of it"
+            )
         elif self.takes_all and others:
             tell(
                 f"message {', '.join(others)} also fails, but hasn't failed again after another "

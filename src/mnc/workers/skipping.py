@@ -64,7 +64,8 @@ def choose_of_documents(worker: Worker, documents: Sequence[Sequence[int]]) -> S
     if not seqs:
         raise _refusal(
             "no replica lists a failing change of this document",
-            f"compare the id with `mnc workers show`, or {_NAME_IT}",
+            "compare the id with `mnc workers show`, which takes some seconds to list a failure, "
+            f"or {_NAME_IT}",
         )
     return sorted(seqs - skipped)[:MAX_AT_ONCE]
 

@@ -89,5 +89,7 @@ def test_neither_a_pause_nor_another_connector_cuts_off_a_consumer(deployment):
     deployment.start_ready()
     assert deployment.run("pause", "users").returncode == 0
     assert not _named(deployment.run("check").stdout)
-    deployment.settings |= {"NATS_STREAM_NAME": "audit", "RAFT_CLUSTER_NAME": "audit"}
+    deployment.settings["RAFT_CLUSTER_NAME"] = "audit"
+    assert "give it its own NATS_STREAM_NAME" in deployment.run("check").stdout
+    deployment.settings["NATS_STREAM_NAME"] = "audit"
     assert not _named(deployment.run("check").stdout)

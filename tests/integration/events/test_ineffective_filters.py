@@ -3,6 +3,7 @@
 import json
 from datetime import UTC, datetime
 
+from bson.datetime_ms import DatetimeMS
 from tests.support.leaks import CANARY
 from tests.support.waiting import wait_until
 
@@ -133,3 +134,30 @@ def test_a_query_that_is_meant_for_another_collection_is_shown_and_reported(depl
     metrics, labels = connector.get("/metrics").text, f'collection="outbox",database="{db.name}"'
     assert f"mnc_events_dropped_by_query_total{{{labels}}} 3" in metrics
     assert f'mnc_lane_filters{{{labels},setting="MONGO_QUERY"}} 1' in metrics
+
+
+def test_check_decodes_no_value_of_a_document_or_of_the_oplog(deploy):
+    """Python has no datetime for this date."""
+    deployment = deploy(collections=["users"], MONGO_EXCLUDE_FIELDS="at")
+    deployment.db.users.insert_one({"_id": DatetimeMS(2**60), "at": DatetimeMS(2**60)})
+    checked = deployment.run("check")
+    assert checked.returncode == 0, checked.stderr
+
+
+def test_the_service_notices_a_collection_that_was_swapped_for_one_without_pre_images(deploy):
+    deployment = deploy(
+        collections=["users"],
+        NATS_SUBJECT="{stream}.{field:tenant}.{collection}.{id}",
+        MONGO_FULL_DOCUMENT_BEFORE_CHANGE="whenAvailable",
+    )
+    db, images = deployment.db, {"changeStreamPreAndPostImages": {"enabled": True}}
+    db.create_collection("users", **images)
+    connector = deployment.start_ready()
+
+    def is_reported():
+        return "lack the fields for NATS_SUBJECT" in connector.get("/status").text
+
+    db.create_collection("rebuilt").rename("users", dropTarget=True)
+    wait_until(is_reported, timeout_s=60, what="the problem")
+    db.command("collMod", "users", **images)
+    wait_until(lambda: not is_reported(), timeout_s=60, what="the end of the problem")

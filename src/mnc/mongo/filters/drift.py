@@ -6,7 +6,9 @@ documents, and now is in none of them, is only reported with one of these furthe
 
 - A *successor* has appeared: a common field that could hold the same values, and that neither the
   newest nor the oldest documents had before. Whatever follows a lock is in the oldest documents.
-- The setting needs the field, nearly all documents had it, and new documents arrive without it.
+- The setting needs the field, nearly all documents had it, and new documents arrive without it. A
+  filter's field may only be set later, like `shipped`. So inserts must have passed that filter, or
+  the oldest documents must have lost the field too.
 
 An event that passes a filter overrules these signs, and so does a setting that names the successor.
 """
@@ -84,6 +86,7 @@ class _Common:
     other_paths: Collection[str]
     was_everywhere: bool
     newest_id: int | None
+    has_passed_inserts: bool = False
     missing_since: float | None = None
     """When the field was first missed, or its filter last passed an event after that."""
 
@@ -101,12 +104,16 @@ class Drift:
         """Note a census of the newest documents, and return the fields that have drifted.
 
         `published` has the operations since the last call. `oldest` is only called when a field
-        becomes common.
+        becomes common, or is missing.
         """
         if newest.documents < _MIN_DOCUMENTS:
             return ()
-        self._learn(newest, cache(oldest))
-        return [*self._drifted(newest, published, now)]
+        oldest = cache(oldest)
+        self._learn(newest, oldest)
+        changes = {
+            it: self._change(it, newest, oldest) for it in self._missing(newest, published, now)
+        }
+        return [_reason(field, change) for field, change in changes.items() if change]
 
     def _learn(self, newest: Census, oldest: Callable[[], Census]) -> None:
         for field in self._fields:
@@ -122,24 +129,26 @@ class Drift:
                     newest_id=newest.first_id,
                 )
 
-    def _drifted(self, newest: Census, published: Collection[str], now: float) -> Iterator[Reason]:
+    def _missing(
+        self, newest: Census, published: Collection[str], now: float
+    ) -> Iterator[NamedField]:
         for field, known in tuple(self._common.items()):
             proofs = _PROOFS.get(field.setting, frozenset()).intersection(published)
+            known.has_passed_inserts |= "insert" in proofs
             if field.is_in(newest):
                 known.missing_since, known.newest_id = None, newest.first_id
             elif known.missing_since is not None and "insert" in proofs:
                 del self._common[field]  # new documents have it, if only for a moment
             elif known.missing_since is None or proofs:  # a migration may still be under way
                 known.missing_since = now
-            elif now - known.missing_since >= _PATIENCE_S and (
-                change := self._change(field, known, newest)
-            ):
-                yield _reason(field, change)
+            elif now - known.missing_since >= _PATIENCE_S:
+                yield field
 
-    def _change(self, field: NamedField, known: _Common, newest: Census) -> str:
+    def _change(self, field: NamedField, newest: Census, oldest: Callable[[], Census]) -> str:
         """Describe what has become of a missing field; empty if nothing points to drift."""
         if types := newest.types.get(field.path):
             return f"now has the type {' or '.join(sorted(types))}, which the filter can't match"
+        known = self._common[field]
         successors = sorted(
             path
             for path, types in newest.types.items()
@@ -153,8 +162,10 @@ class Drift:
         if successors:
             is_prepared = any(is_within(path, it) for path in successors for it in named)
             return "" if is_prepared else f"{vanished}, which now have {format_names(successors)}"
-        has_arrivals = newest.first_id != known.newest_id
-        return vanished if field.is_needed and known.was_everywhere and has_arrivals else ""
+        if not (field.is_needed and known.was_everywhere and newest.first_id != known.newest_id):
+            return ""
+        may_come_later = field.setting in _PROOFS and not known.has_passed_inserts
+        return "" if may_come_later and field.is_in(oldest()) else vanished
 
 
 def _reason(field: NamedField, change: str) -> Reason:

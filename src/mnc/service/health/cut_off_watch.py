@@ -22,7 +22,6 @@ from mnc.service.health.consumer_watch import ConsumerWatch
 from mnc.workers.cut_off import CutOffSearch, read_records
 
 _INTERVAL_S: Final = 10.0
-_READ_AGAIN_S: Final = 600.0
 _CONFIRM_S: Final = 60.0
 """While a consumer is cut off, another connector may begin to publish its collection."""
 
@@ -50,6 +49,7 @@ class CutOffWatch:
         self._found: dict[str, Mapping[str, Reason]] = {}
         self._started_at_s = math.inf
         self._read_at = -math.inf
+        self._read_for: Selections | None = None
 
     def problems(self) -> Iterator[Problem]:
         """Yield a problem for each worker or durable consumer that is cut off."""
@@ -61,27 +61,33 @@ class CutOffWatch:
         """Run until cancelled."""
         while True:
             await trio.sleep(_INTERVAL_S)
-            wait_s = _CONFIRM_S if any(self._found.values()) else _READ_AGAIN_S
-            if trio.current_time() >= self._read_at + wait_s:
-                with suppress(CheckpointError, SourceError):  # the lanes report it
+            with suppress(CheckpointError, SourceError):  # the lanes report it
+                if await self._needs_records():
                     await self._read_records()
             for stream, search in self._searches.items():
                 with suppress(NatsError):  # an outage, or the optional permission to list
                     self._found[stream] = await search.find(await self._consumers(stream))
 
+    async def _needs_records(self) -> bool:
+        """Return whether it is worth reading all checkpoints."""
+        if self._read_for is self._selections.value:
+            return any(self._found.values()) and trio.current_time() >= self._read_at + _CONFIRM_S
+        has_consumers = any(it.workers for it in self._listings.values())
+        return has_consumers or bool({*await self._mongo.store.all_streams()} - {*self._listings})
+
     async def _read_records(self) -> None:
         if self._started_at_s == math.inf and (now := await self._mongo.connection.cluster_time()):
             self._started_at_s = now.seconds + 1
-        settings, wants = self._settings, self._selections.value.wants
+        settings, selections = self._settings, self._selections.value
         records = await read_records(
-            self._mongo.store, settings, wants, started_at_s=self._started_at_s
+            self._mongo.store, settings, selections.wants, started_at_s=self._started_at_s
         )
         self._searches = {
             stream: CutOffSearch(StreamApi(self._session, stream=stream), settings, record)
             for stream, record in records.items()
         }
         self._found = {stream: self._found.get(stream, {}) for stream in records}
-        self._read_at = trio.current_time()
+        self._read_at, self._read_for = trio.current_time(), selections
 
     async def _consumers(self, stream: str) -> Sequence[ListedConsumer]:
         if stream in self._listings:
