@@ -72,9 +72,11 @@ class ConnectorProcess:
     def troubles(self):
         """Return the warnings and errors that it has logged so far.
 
-        Whether a minor problem lasts long enough to be logged depends on the machine's speed.
+        Whether a minor problem lasts long enough to be logged depends on the machine's speed. The
+        tests' streams lack their flags on purpose.
         """
         lines = [it for it in self.lines() if it.get("severity", "critical") == "critical"]
+        lines = [it for it in lines if it["event"] != "stream.flags_added"]
         return [line for line in lines if line["level"] in ("warning", "error")]
 
     def said(self):

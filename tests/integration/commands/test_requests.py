@@ -163,7 +163,15 @@ def test_the_same_query_with_another_rate_changes_only_the_rate(deploy, owner):
     wait_until(lambda: _stored(deployment), what="the first documents")
     for refused in (_backfill(deployment, 1), _backfill(deployment, 0, where='{"even": false}')):
         assert (refused.returncode, "the same --where" in refused.stderr) == (1, True)
-    assert [_backfill(deployment, rate).returncode for rate in (2, 1)] == [0, 0]
+
+    def rate_in_effect():
+        """The checkpoint shows a new rate with the next document."""
+        checkpoint = deployment.checkpoint_document("users")
+        return "snapshotRequestedAt" not in checkpoint and checkpoint["snapshot"]["documentsPerS"]
+
+    for rate in (2, 1):
+        assert _backfill(deployment, rate).returncode == 0
+        wait_until(lambda it=rate: rate_in_effect() == it, timeout_s=60, what="the new rate")
     done = _backfill(deployment, 0, "--wait", where='{ "even":true }')
     assert "only its rate changes" in done.stderr
     assert done.stdout == "users: published 1,000 documents\n"
