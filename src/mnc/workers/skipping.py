@@ -38,6 +38,8 @@ def choose_changes(
     _refuse_in_outage(worker)
     if retried := report.overtaken or report.unsure:
         return retried[: None if takes_all else 1]
+    if report.failing_count == 1 and worker.state == "not running":
+        return [*report.failing]  # no retry will come, as when this change has ended the worker
     if report.failing:
         raise _refusal(
             f"{worker.trouble}; none has been retried since the last success or handover",

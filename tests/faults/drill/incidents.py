@@ -279,7 +279,7 @@ def _write_for_a_stopped_worker(scene, **settings):
     wait_until(has_waited, timeout_s=60, what="the backlog")
 
 
-@incident("consumer_stuck", "mnc workers skip mailer")
+@incident("consumer_stuck", "mnc workers show mailer")
 def worker_stuck_on_a_poison_change(scene):
     scene.deploy(**_PARTITIONED).start()
     worker = _start_worker(scene)
@@ -385,14 +385,13 @@ def collection_that_moves_away_from_its_worker(scene):
     path = scene.folder / "mnc.toml"
     path.write_text("")
     scene.deploy(MNC_CONFIG=str(path)).start()
-    worker = _start_worker(scene)
+    with RunningWorker(scene.deployment):
+        pass
     path.write_text('collections = [{match = "users", nats_stream_name = "audit"}]')
     scene.restart()
     scene.db.users.insert_one({"_id": 1})
     yield
-    path.write_text("")
-    scene.restart()
-    worker.wait_for([1])
+    scene.run("workers", "remove", "mailer", "--yes")
 
 
 @incident("consumer_slow", "raise its concurrency")

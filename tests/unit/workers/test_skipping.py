@@ -32,6 +32,8 @@ _CASES = {
     "the command is repeated": ([_noted("10=E")], _UNKNOWN),
     "another replica has taken over": ([_noted(pin="q")], _UNTRIED),
     "an outage has just ended": ([_noted("w15=E w17=E idle=0")], _UNTRIED),
+    "a call succeeded as the worker ended": ([_noted("w15=E idle=0") | {"pulls": 0}], [15]),
+    "a running worker will retry it": ([_noted("w15=E idle=0")], _UNTRIED),
     "one has failed again since": ([_noted("w15=E 17=E idle=0")], [17]),
     "one was skipped": ([_noted() | {"notes": {"mnc.skip": f"{stamp(0)} 9 15"}}], [17]),
     "it was skipped before a restart": ([_noted() | {"notes": {"mnc.skip": "T 9 15"}}], [15, 17]),
