@@ -165,7 +165,7 @@ def test_the_same_query_with_another_rate_changes_only_the_rate(deploy, owner):
         assert (refused.returncode, "the same --where" in refused.stderr) == (1, True)
 
     def rate_in_effect():
-        """The checkpoint shows a new rate with the next document."""
+        """Return the checkpoint's rate, which only changes with the next document."""
         checkpoint = deployment.checkpoint_document("users")
         return "snapshotRequestedAt" not in checkpoint and checkpoint["snapshot"]["documentsPerS"]
 
