@@ -11,7 +11,8 @@ First, each connector publishes the same backlog. Its throughput is divided by t
 the same distance that only reads a raw change stream with `updateLookup`. Then each connector
 follows live writes at fixed rates, and a consumer measures the latency from when a write was due.
 If the writer itself is late, the machine is saturated, and the latency says little about mnc.
-mnc's busiest collection also has the consumers of `tests.support.bystanders`.
+The busiest collection also has the consumers of `tests.support.bystanders`, unless the Go connector
+takes part: a worker needs markers, and all connectors must meet the same conditions.
 
 The versions of mnc alternate, because the speed of a shared core changes by the minute, and the
 tables show the median of the rounds. The Go connector is too slow for more than one round.
@@ -86,6 +87,7 @@ class _Run:
     """Selects the version of mnc."""
     peer: Path | None = None
     """The Go connector; None for mnc."""
+    has_bystanders: bool = False
 
     @property
     def checkpoints(self) -> str:
@@ -106,8 +108,8 @@ class _Run:
         return start(command=[str(self.peer)], START_AT=f"{since.time}.{since.inc}")
 
     def bystanders(self, servers: ReplicatedServers) -> AbstractContextManager[None]:
-        """Run consumers beside mnc. The Go connector has none, because a worker needs markers."""
-        if self.peer is not None:
+        """Run consumers beside the connector, if this run has any."""
+        if not self.has_bystanders:
             return nullcontext()
         return servers.bystanders(COLLECTIONS[0], stream=self.stream)
 
@@ -175,7 +177,12 @@ def main(
 
         def runs(phase: str) -> Sequence[_Run]:
             planned = [
-                _Run(name=name, stream=f"{phase}{number}v{version}", environment=environment)
+                _Run(
+                    name=name,
+                    stream=f"{phase}{number}v{version}",
+                    environment=environment,
+                    has_bystanders=not peer,
+                )
                 for number in range(rounds)
                 for version, (name, environment) in enumerate(versions.items())
                 if not only or name in only
