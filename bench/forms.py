@@ -48,6 +48,11 @@ _FORMS: Mapping[str, Mapping[str, str]] = {
     "with ignored updates": {"MONGO_IGNORE_UPDATES_OF": "lastSeen,updatedAt,__v"},
     "with CloudEvents headers": {"NATS_CLOUDEVENTS": "true"},
     "with two header fields": {"NATS_HEADER_FIELDS": f"status,{_FIELD}"},
+    "with partitions by a field": {
+        "NATS_SUBJECT": f"{{stream}}.{{collection}}.{{operation}}.{{partition:8:{_FIELD}}}",
+        "MONGO_WATCH_OPERATIONS": "insert",
+    },
+    "one field": {"NATS_PAYLOAD": "field:items"},
     "plain document": {"NATS_PAYLOAD": "document"},
     "plain document without a field": {"NATS_PAYLOAD": "document", "MONGO_EXCLUDE_FIELDS": _FIELD},
     "Debezium's envelope": {"NATS_PAYLOAD": "debezium"},

@@ -1,9 +1,10 @@
-"""Measure how fast one replica of a Python worker drains a backlog, and what that costs.
+"""Measure how fast a Python worker drains a backlog, and what that costs.
 
-    python -m bench.workers [--seconds 5] [--client COMMIT] [--only throughput|defaults|bad-day]
+    python -m bench.workers [--seconds 5] [--client COMMIT] [--only PART]
 
-`throughput` measures concurrency, batches and partitions. `defaults` compares a worker without
-options with the client of 0.1.0, and `bad-day` runs `bench.bad_day`.
+The part `throughput` measures concurrency, batches and partitions, and `outbox` adds replicas to an
+ordered outbox. `defaults` compares a worker without options with the client of 0.1.0, and `bad-day`
+runs `bench.bad_day`.
 """
 
 from __future__ import annotations
@@ -27,6 +28,7 @@ from tests.support.waiting import wait_until
 from bench.backlog import insert
 from bench.bad_day import run_bad_day
 from bench.figures import print_medians, print_table
+from bench.outbox import measure_outbox
 from bench.python_client import client_option, find_client, import_client
 from bench.servers import fresh_servers
 
@@ -36,7 +38,7 @@ _HANDLER_S, _CONCURRENCY, _BATCH = 0.05, 64, 500
 _MIN_SHARE_OF_IDEAL = 0.8
 _MAX_CPU_RATIO = 3
 _ROUNDS = 3
-_PARTS = ("throughput", "defaults", "bad-day")
+_PARTS = ("throughput", "outbox", "defaults", "bad-day")
 _SERIAL_RELEASE, _SERIAL_COMMIT = "0.1.0", "1aaff7ff"
 """The last release without concurrency and batches, which must not slow down other workers."""
 _COMPARISON_ROUNDS, _COMPARISON_S = 20, 0.5
@@ -78,6 +80,8 @@ def main(*, seconds: float, commit: str | None, only: tuple[str, ...]) -> None:
     path, parts, meets_targets = find_client(commit), only or _PARTS, True
     if "throughput" in parts:
         meets_targets &= _measure_throughput(import_client(path), seconds)
+    if "outbox" in parts:
+        meets_targets &= measure_outbox(path, seconds)
     if "defaults" in parts:
         _compare_defaults(import_client(path), commit or "working tree", seconds)
     if "bad-day" in parts:

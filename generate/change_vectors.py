@@ -70,11 +70,11 @@ def records() -> Iterator[Mapping[str, object]]:
                 "document": _DOCUMENT if action == "upsert" else None,
                 "subject": event.subject,
                 "headers": headers | {"Mnc-Previous": "0"},
-                "data": _without_volatile(bytes(event.payload).decode()),
+                "data": without_volatile(bytes(event.payload).decode()),
             }
 
 
-def _without_volatile(payload: str) -> str:
+def without_volatile(payload: str) -> str:
     """Replace the current time and the version of mnc, which Debezium's envelope has."""
     payload = re.sub(r'"ts_ms":[0-9]+', '"ts_ms":0', payload)
     return re.sub(r'"version":"[^"]*"', '"version":"0"', payload)

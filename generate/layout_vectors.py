@@ -15,7 +15,7 @@ from collections.abc import Iterator, Mapping
 from typing import Final, NamedTuple
 
 from mnc.encode.document_id import encode_document_id
-from mnc.encode.headers import KEY_HEADER
+from mnc.encode.headers import KEY_HEADER, ORDER_KEY_HEADER
 from mnc.encode.subject import NO_DOCUMENT, SubjectTemplate, common_events, marker_subject
 from mnc.model import Namespace, StoredOperation, StreamSeq
 from mnc.nats.connection.stream_api import StreamMessage
@@ -42,6 +42,9 @@ _OTHER_TEMPLATES: Final = (
     "{stream}.{partition:16}.{collection}",
     "{stream}.{partition:16}.{database}.{collection}.{operation}.{id}",
     "{stream}.cdc.{field:tenant}.{collection}.{partition:10}.{id}",
+    "{stream}.{collection}.{operation}.{partition:8:key}",
+    "{stream}.{partition:3:meta.key}.{collection}.{id}",
+    "{stream}.users.{collection}.{partition:4}",
 )
 
 
@@ -96,7 +99,8 @@ def _record(name: str, text: str, source: _Source, *, is_old: bool = False) -> M
         marker["events"] = events
     if not is_old:
         marker["database"] = Namespace.of(source.key, home=source.home).database
-        marker["settings"] = {"partitions": template.partitions} if template.partitions else {}
+        field = "partitions" if template.order_key_index is None else "keyPartitions"
+        marker["settings"] = {field: template.partitions} if template.partitions else {}
     subject = marker_subject(source.stream, marker_key)
     *partitioned, whole = layouts_in(marker, subject)
     record: dict[str, object] = {
@@ -123,5 +127,7 @@ def _events(text: str, source: _Source, layout: Layout) -> Iterator[Mapping[str,
         template = SubjectTemplate(earlier_text or text, source.home)
         subject = template.write(source.stream, source.key, operation, document_id, "acme")
         headers = {KEY_HEADER: document_id}
+        if template.order_key_index is not None:
+            headers = {} if operation == "drop" else {**headers, ORDER_KEY_HEADER: "acme"}
         fits = layout.fits(StreamMessage(subject, StreamSeq(1), 0, headers, b""))
         yield {"subject": subject, "headers": headers, "fits": fits}

@@ -54,7 +54,7 @@ func (f *ChangeFollower) Next(ctx context.Context) ([]Change, error) {
 	count, payloadBytes := 0, 0
 	for ; count < len(deliveries) && payloadBytes < batchPayloadBytes; count++ {
 		message := deliveries[count].message
-		if message.header("Nats-Marker-Reason") != "" {
+		if message.header("Nats-Marker-Reason") != "" || f.cursor.reader.published.Load().isForeign(message) {
 			continue
 		}
 		var change Change

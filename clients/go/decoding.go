@@ -183,9 +183,17 @@ func isEvent(message *message, body object) bool {
 	return token != "" && strings.HasPrefix(token, strings.TrimSuffix(message.header("ce-id"), "G"))
 }
 
-// isEnvelope says whether a payload has Debezium's format.
-func isEnvelope(body object) bool {
-	return body["_id"] == nil && body["op"] != nil && body["source"] != nil
+// isOpaque says whether a payload is known to be the value of a field. mnc says so since 0.4.0.
+func isOpaque(message *message) bool { return message.header("Mnc-Format") == "field" }
+
+// isEnvelope says whether a payload is Debezium's envelope, rather than a body that resembles one.
+func isEnvelope(message *message, body object) bool {
+	if body["_id"] != nil || body.text("op") == "" || isOpaque(message) {
+		return false
+	}
+	after := body["after"]
+	isText := string(after) == "null" || (len(after) > 0 && after[0] == '"')
+	return isText && parseObject(body["source"]).text("connector") == "mongodb"
 }
 
 // newChange sets the fields that don't depend on the action.
@@ -197,7 +205,7 @@ func newChange(action Action, message *message, payload []byte, body object) Cha
 	}
 	change.setOrigin(message, body)
 	switch {
-	case isEnvelope(body):
+	case isEnvelope(message, body):
 		change.PreviousDocument = body.document("before")
 	case isEvent(message, body):
 		change.PreviousDocument = body.document("fullDocumentBeforeChange")
@@ -229,7 +237,7 @@ func toChange(message *message, payload []byte) (Change, error) {
 		change.Document, typedID = body["fullDocument"], parseObject(body["documentKey"])["_id"]
 	case body["_id"] != nil:
 		change.Document = payload
-	case isEnvelope(body):
+	case isEnvelope(message, body):
 		change.Document = json.RawMessage(cmp.Or(body.text("after"), "null"))
 		typedID = parseObject(change.Document)["_id"]
 	}
@@ -262,7 +270,7 @@ func idInPayload(message *message, typedID, document json.RawMessage) any {
 	if typedID != nil {
 		return typedID
 	}
-	if id := parseObject(document)["_id"]; id != nil {
+	if id := parseObject(document)["_id"]; id != nil && !isOpaque(message) {
 		return id
 	}
 	if text, hasID := idHeader(message); hasID {

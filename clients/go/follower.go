@@ -14,6 +14,7 @@ import (
 	"regexp"
 	"slices"
 	"strings"
+	"sync/atomic"
 	"time"
 
 	"github.com/nats-io/nats.go/jetstream"
@@ -198,7 +199,8 @@ type reader struct {
 	audit       *audit
 	consumer    *consumer
 	publication *publication
-	describedAt time.Time // by the server's clock
+	published   atomic.Pointer[publication] // the same, for the caller, whose cancelled request may still run
+	describedAt time.Time                   // by the server's clock
 	returnedAt  time.Time
 }
 
@@ -433,6 +435,7 @@ func (r *reader) describe(ctx context.Context) (*link, error) {
 		return &link{}, err
 	}
 	r.publication = found
+	r.published.Store(found)
 	return &found.link, nil
 }
 

@@ -27,9 +27,29 @@ type publication struct {
 	database       string
 	omitsDocuments bool       // whether an update may lack a document that exists
 	partitions     partitions // the zero value if there are none, or the marker doesn't name them
+	hasOrderKeys   bool       // whether the partitions are those of the header Mnc-Key
+	exactSubject   string     // the filter for the present events, if subject may match other collections too
 }
 
-// partitions says how {partition:N} in NATS_SUBJECT divides a collection's events.
+// isForeign says whether a message on the subject belongs to another collection. p may be nil.
+//
+// With {stream}.events.{collection}, the filter for a collection named events matches all
+// collections. Links, consumers and permissions depend on that filter, so it has to stay.
+func (p *publication) isForeign(m *message) bool {
+	if p == nil || p.exactSubject == "" || covers(p.exactSubject, m.Subject()) {
+		return false
+	}
+	change := unreadable(m, m.Data(), nil)
+	isSameName := change.Collection == "" || toName(change.Collection) == secondToken(p.subject)
+	return !isSameName || (change.Database != "" && p.database != "" && change.Database != p.database)
+}
+
+func (p publication) hasSettingsOf(other *publication) bool {
+	p.link = other.link
+	return p == *other
+}
+
+// partitions says how {partition:…} in NATS_SUBJECT divides a collection's events.
 type partitions struct {
 	pattern string // the subject filter with {partition} in the partition's place
 	count   int
@@ -48,7 +68,7 @@ func (p partitions) fit(events ...*message) bool {
 		if p.count == 1 || event.header("Nats-Marker-Reason") != "" {
 			continue
 		}
-		number := crc32.ChecksumIEEE([]byte(event.header("Mnc-Id"))) % uint32(p.count)
+		number := crc32.ChecksumIEEE([]byte(cmp.Or(event.header("Mnc-Key"), event.header("Mnc-Id")))) % uint32(p.count)
 		if !covers(p.filter(int(number)), event.Subject()) && !covers(p.drops(), event.Subject()) {
 			return false
 		}
@@ -64,8 +84,8 @@ func publicationIn(marker *message, stream string) *publication {
 		Events, Database string
 		Previous         *int64
 		Settings         struct {
-			FullDocument, Payload string
-			Partitions            struct{ Token, Count int }
+			FullDocument, Payload     string
+			Partitions, KeyPartitions struct{ Token, Count int }
 		}
 	}
 	_ = json.Unmarshal(marker.Data(), &fields) // anything else says nothing
@@ -73,8 +93,10 @@ func publicationIn(marker *message, stream string) *publication {
 		subject: cmp.Or(fields.Events, stream+"."+name+".*.*"), database: fields.Database,
 		omitsDocuments: slices.Contains([]string{"off", "whenAvailable"}, fields.Settings.FullDocument) ||
 			strings.HasPrefix(fields.Settings.Payload, "field:"),
+		hasOrderKeys: fields.Settings.KeyPartitions.Count > 0,
 	}
-	if tokens, p := strings.Split(found.subject, "."), fields.Settings.Partitions; p.Token > 0 && p.Token < len(tokens) {
+	p := cmp.Or(fields.Settings.Partitions, fields.Settings.KeyPartitions)
+	if tokens := strings.Split(found.subject, "."); p.Token > 0 && p.Token < len(tokens) {
 		tokens[p.Token] = "{partition}"
 		found.partitions = partitions{trailingWildcards.ReplaceAllString(strings.Join(tokens, "."), ".>"), p.Count}
 	}
@@ -82,6 +104,9 @@ func publicationIn(marker *message, stream string) *publication {
 	_, shortName, _ := strings.Cut(name, "%2E")
 	for _, each := range []string{name, shortName, toName(fields.Database) + "%2E" + name} {
 		if strings.HasPrefix(found.subject+".", stream+"."+each+".") {
+			if slices.Contains(strings.Split(found.subject, ".")[2:], each) {
+				found.exactSubject = found.subject
+			}
 			found.subject = stream + "." + each + ".>"
 		}
 	}

@@ -26,6 +26,7 @@ const (
 	largeMessageTimeout = time.Minute
 	// The server deletes a consumer after this time without a pull, in case the client has crashed.
 	inactiveThreshold = 30 * time.Second
+	glanceThreshold   = 3 * time.Second
 	createAttempts    = 20
 	// After so many attempts at a second consumer, a follower gives up its first one to make room.
 	attemptsWithoutSlot = 6
@@ -47,6 +48,9 @@ type api struct {
 	isStreamKnown      bool // whether a missing stream is worth waiting for, because it has existed
 	consumers          []*consumer
 	failures, silences int
+	// Whether to read from any server, which may be behind, and let the consumer expire. That costs a
+	// cluster two entries in its Raft log; reading from the leader costs about nine.
+	isGlancing bool
 }
 
 func (a *api) subject(verb string) string {
@@ -169,6 +173,9 @@ func (a *api) createConsumer(ctx context.Context, subject, host string, config j
 		config.FilterSubject = subject
 	}
 	config.AckPolicy, config.InactiveThreshold = jetstream.AckNonePolicy, inactiveThreshold
+	if a.isGlancing {
+		host, config.InactiveThreshold = "", glanceThreshold
+	}
 	config.MemoryStorage = true   // so that it doesn't outlive a restart that loses messages
 	replicas := []int{3, 5, 2, 4} // for an account without the tier R1
 	problem := "no consumer was placed on the stream's leader"
@@ -215,6 +222,9 @@ func newConsumerName() string { return "mnc-" + rand.Text()[:22] }
 // no permission beyond the one to create it.
 func (a *api) release(c *consumer) {
 	a.consumers = slices.DeleteFunc(a.consumers, func(each *consumer) bool { return each == c })
+	if a.isGlancing {
+		return
+	}
 	config := c.config
 	config.InactiveThreshold = time.Millisecond
 	data, _ := json.Marshal(map[string]any{"stream_name": a.stream, "config": config, "action": "update"})

@@ -133,6 +133,7 @@ func (a *attempts) try(c *call, changes []Change) (err error) {
 		a.policy.succeed(c, a.windows)
 		a.report.succeed(seqsOf(c.batch), time.Now())
 		o.State.failures.Store(0)
+		a.longestSuccess = max(a.longestSuccess, time.Since(c.beganAt))
 		return nil
 	}
 	now, step := time.Now(), "splits"
@@ -343,6 +344,9 @@ func (a *attempts) slowCalls(longerThan time.Duration) []*call {
 }
 
 func (a *attempts) hasSlowCall() bool { return len(a.slowCalls(slowCall)) > 0 }
+
+// mayHang says whether a slow call has taken twice as long as any that has succeeded.
+func (a *attempts) mayHang() bool { return len(a.slowCalls(max(slowCall, 2*a.longestSuccess))) > 0 }
 
 func (a *attempts) warnIfSlow() {
 	for _, c := range a.slowCalls(a.group.ackWait) {

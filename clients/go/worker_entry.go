@@ -38,7 +38,7 @@ type entry struct {
 	change            Change
 	collection        string // empty unless the worker has selected it
 	key               string // changes with the same key stay in order; a barrier, such as a drop, has none
-	orderKey          string // a second key, from OrderBy; empty if there is none
+	orderKey          string // a second key, from OrderBy or the header Mnc-Key; empty if there is none
 	orderErr          error  // what OrderBy has returned; every attempt fails with it
 	receivedAt        time.Time
 	earlierDeliveries int  // how often the message had been delivered when it entered the window

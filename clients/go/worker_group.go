@@ -24,13 +24,23 @@ import (
 // resizePause outlasts the pulls that were sent before a consumer got its pin, which ignore the pin.
 const resizePause = 2 * time.Second
 
+// orderNote tells `mnc workers repartition` which partitions the replicas accept.
+const orderNote = "mnc.order"
+
 var errUnpublished = errors.New("the collection has neither a marker nor an event")
 
 // description is what was last read about a worker's stream and its collections.
 type description struct {
-	stream       *streamState            // read before the publications
-	publications map[string]*publication // of the collections that the worker names, if they have markers
-	lookedUp     sync.Map                // the *publication of other collections, which may be nil
+	stream *streamState
+	*markers
+}
+
+type markers struct {
+	readAt        time.Time
+	readAtSeq     int64
+	keyedSubjects []string
+	publications  map[string]*publication // of the collections that the worker names, if they have markers
+	lookedUp      sync.Map                // the *publication of other collections, which may be nil
 }
 
 // group stands for a worker's consumers. After join, only the description changes, so the group
@@ -91,9 +101,42 @@ func (g *group) publicationOf(ctx context.Context, collection string) (found *pu
 	return found, err
 }
 
+// publication returns nil unless the worker has a single collection, with a marker.
+func (g *group) publication() *publication {
+	return g.description.Load().publications[g.options.selection.text]
+}
+
+// expectsKey says whether only order keys keep the changes of an event's collection in order.
+func (g *group) expectsKey(event *message) bool {
+	has := func(subject string) bool { return covers(subject, event.Subject()) }
+	return g.options.Concurrency > 1 && slices.ContainsFunc(g.description.Load().keyedSubjects, has)
+}
+
+// ends returns how far an idle consumer has got, and the last event that it must have delivered. A
+// marker can be older than the stream's state, so only the marker applies if there is one.
+func (g *group) ends() (endSeq, eventSeq int64) {
+	known := g.description.Load()
+	if g.partitions.count == 1 {
+		for _, each := range known.publications {
+			eventSeq = max(eventSeq, each.link.previous)
+		}
+	}
+	if eventSeq > 0 && known.stream.hasMarkers() {
+		return eventSeq, eventSeq
+	}
+	return known.stream.State.LastSeq, eventSeq
+}
+
+func (g *group) order() string {
+	if g.options.OrderBy != nil {
+		return "custom"
+	}
+	return "subject"
+}
+
 // asPermitted spells out the > in a partition's filter if the manual's permission has a * for each token.
 func (g *group) asPermitted(filter string) string {
-	known := g.description.Load().publications[g.options.selection.text]
+	known := g.publication()
 	head, isShortened := strings.CutSuffix(filter, ".>")
 	if g.partitions.count == 1 || known == nil || !isShortened || strings.HasSuffix(known.subject, ">") {
 		return filter
@@ -122,18 +165,31 @@ func (g *group) describe(ctx context.Context, a *api) error {
 	if g.startSeq == 0 {
 		g.startSeq = uint64(state.State.LastSeq) + 1
 	}
-	publications := map[string]*publication{}
+	found, err := g.readMarkers(ctx, a, state)
+	if err == nil {
+		g.description.Store(&description{state, found})
+	}
+	return err
+}
+
+func (g *group) readMarkers(ctx context.Context, a *api, state *streamState) (*markers, error) {
+	read := &markers{publications: map[string]*publication{}, readAtSeq: state.State.LastSeq}
 	if state.keepsReadMessages() { // in a work queue, reading a marker would remove it
 		for _, name := range g.options.selection.names {
-			if found, err := a.findPublication(ctx, toName(name)); err != nil {
-				return err
-			} else if found != nil {
-				publications[name] = found
+			found, err := a.findPublication(ctx, toName(name))
+			if err != nil {
+				return nil, err
+			}
+			if found != nil {
+				read.publications[name] = found
+			}
+			if found != nil && found.hasOrderKeys {
+				read.keyedSubjects = append(read.keyedSubjects, found.subject)
 			}
 		}
 	}
-	g.description.Store(&description{stream: state, publications: publications})
-	return nil
+	read.readAt = time.Now()
+	return read, nil
 }
 
 // join waits for the collection, creates the consumers that don't exist, and returns them all.
@@ -147,7 +203,7 @@ func (g *group) join(ctx context.Context) (states []*consumerState, err error) {
 		warnOfUnpublished(g.options.Stream, selection.text)
 	}
 	for err == errUnpublished { // nothing announces the collection
-		if err = g.describeAfter(ctx, time.Second); err == nil {
+		if err = g.retryAfter(ctx, time.Second, g.describe); err == nil {
 			err = g.retry(ctx, try)
 		}
 	}
@@ -166,11 +222,11 @@ func (g *group) join(ctx context.Context) (states []*consumerState, err error) {
 	return states, nil
 }
 
-func (g *group) describeAfter(ctx context.Context, pause time.Duration) error {
+func (g *group) retryAfter(ctx context.Context, pause time.Duration, action func(context.Context, *api) error) error {
 	if err := sleep(ctx, pause); err != nil {
 		return err
 	}
-	return g.retry(ctx, g.describe)
+	return g.retry(ctx, action)
 }
 
 func (g *group) newDurable(number int) *durable {
@@ -210,7 +266,10 @@ func (g *group) tryJoin(ctx context.Context, a *api) ([]*consumerState, error) {
 			return nil, err
 		}
 	}
-	return states, g.checkSubjects(ctx, a)
+	if err = g.checkSubjects(ctx, a); err == nil {
+		_, err = g.consumers[0].note(ctx, a, orderNote, func(*consumerState) string { return g.order() })
+	}
+	return states, err
 }
 
 // checkFit fails if an operator has to adapt the worker to these options.
@@ -221,6 +280,9 @@ func (g *group) checkFit(noted map[string]string) error {
 		problem = "exists for another collection or list, " + noted["mnc.collection"]
 	case g.partitions.count > 1 && g.options.OrderBy != nil:
 		problem = "has partitions, across which OrderBy can't keep an order"
+		if len(g.description.Load().keyedSubjects) > 0 {
+			problem += " (without that option, it orders by the key in NATS_SUBJECT)"
+		}
 	default:
 		return nil
 	}
@@ -299,12 +361,19 @@ func (g *group) choosePartitions(ctx context.Context, a *api) (partitions, error
 		}
 		return partitions{defaults[0], 1}, nil
 	case known.partitions.count > 0 && g.options.OrderBy == nil:
-		if events, err := a.sample(ctx, known.subject, g.startSeq); err != nil || known.partitions.fit(events...) {
+		events, err := a.sample(ctx, known.subject, g.startSeq)
+		lacksKey := func(m *message) bool {
+			return known.hasOrderKeys && m.header("Mnc-Id") != "" && m.header("Mnc-Key") == ""
+		}
+		if err != nil || (known.partitions.fit(events...) && !slices.ContainsFunc(events, lacksKey)) {
 			return known.partitions, err
 		}
 	}
-	slices.Sort(subjects)
-	return partitions{strings.Join(slices.Compact(subjects), " "), 1}, nil
+	widest := filtered(subjects, func(subject string) bool {
+		return !slices.ContainsFunc(subjects, func(by string) bool { return by != subject && covers(by, subject) })
+	})
+	slices.Sort(widest)
+	return partitions{strings.Join(slices.Compact(widest), " "), 1}, nil
 }
 
 func (g *group) identity() map[string]string {
@@ -316,7 +385,7 @@ func (g *group) identity() map[string]string {
 
 func (g *group) create(ctx context.Context, a *api, number int) (*consumerState, error) {
 	consumer, metadata := g.newDurable(number), g.identity()
-	metadata["mnc.floor"] = strconv.FormatInt(g.floorSeq, 10)
+	metadata["mnc.floor"], metadata[orderNote] = strconv.FormatInt(g.floorSeq, 10), g.order()
 	config := configFields{
 		"durable_name": consumer.name, "ack_policy": "explicit", "ack_wait": g.ackWait,
 		"max_ack_pending": g.options.Window, "metadata": metadata,
@@ -344,13 +413,39 @@ func (g *group) watch(ctx context.Context) error {
 		if err := g.retry(ctx, g.resize); err != nil {
 			return err
 		}
-		if err := g.describeAfter(ctx, g.interval()); err != nil {
+		if err := g.retryAfter(ctx, g.interval(), g.refresh); err != nil {
 			return err
 		}
 		if err := g.retry(ctx, g.checkSubjects); err != nil {
 			return err
 		}
 	}
+}
+
+// refresh works like describe, but spares a cluster's Raft log. If settings seem to differ, only the
+// stream's leader can say whether they have really changed.
+func (g *group) refresh(ctx context.Context, a *api) error {
+	if g.stream().Cluster.Name == "" {
+		return g.describe(ctx, a)
+	}
+	state, err := a.streamState(ctx, "")
+	if err != nil {
+		return err
+	}
+	known := g.description.Load().markers
+	if time.Since(known.readAt) >= g.interval()*3/2 && state.State.LastSeq != known.readAtSeq {
+		a.isGlancing = true
+		found, err := g.readMarkers(ctx, a, state)
+		if a.isGlancing = false; err != nil {
+			return err
+		}
+		if !maps.EqualFunc(found.publications, known.publications, (*publication).hasSettingsOf) {
+			return g.describe(ctx, a)
+		}
+		known = found
+	}
+	g.description.Store(&description{state, known})
+	return nil
 }
 
 func (g *group) resize(ctx context.Context, a *api) error {
@@ -390,9 +485,10 @@ func (g *group) checkSubjects(ctx context.Context, a *api) error {
 		var isSame bool
 		switch own := g.partitions; {
 		case own.count == 1:
-			isSame = own.pattern == g.allEvents() || slices.Contains(strings.Fields(own.pattern), known.subject)
-			if known.partitions.count > 1 && g.options.changesAtOnce() == 1 {
-				g.partitionsWarning.Do(g.warnOfUnusedPartitions)
+			includes := func(filter string) bool { return !g.options.selection.isSingle && covers(filter, known.subject) }
+			isSame = own.pattern == known.subject || slices.ContainsFunc(strings.Fields(own.pattern), includes)
+			if known.partitions.count > 1 {
+				g.partitionsWarning.Do(func() { g.warnOfUnusedPartitions(known) })
 			}
 		case known.partitions.count > 0:
 			isSame = known.partitions == own
@@ -410,9 +506,14 @@ func (g *group) checkSubjects(ctx context.Context, a *api) error {
 	return nil
 }
 
-func (g *group) warnOfUnusedPartitions() {
-	warnf("the worker %s handles one change at a time, because it started before the present "+
-		"partitions or has several collections: set Concurrency", g.options.Name)
+func (g *group) warnOfUnusedPartitions(known *publication) {
+	if known.hasOrderKeys && g.options.selection.isSingle {
+		warnf("only one replica of the worker %s works at a time, because it has OrderBy or started before the "+
+			"present partitions: to use them, remove that option, and run `mnc workers repartition`", g.options.Name)
+	} else if g.options.changesAtOnce() == 1 {
+		warnf("the worker %s handles one change at a time, because it started before the present "+
+			"partitions or has several collections: set Concurrency", g.options.Name)
+	}
 }
 
 func (g *group) subjectsChanged() error {

@@ -93,14 +93,31 @@ func (w *lossWatch) checkSlowest(ctx context.Context) error {
 		return nil
 	}
 	var state *consumerState
+	var stream *streamState
 	err := w.group.retry(ctx, func(ctx context.Context, a *api) (err error) {
-		state, err = consumer.read(ctx, a)
+		if state, err = consumer.read(ctx, a); err == nil {
+			stream, err = a.streamState(ctx, "")
+		}
 		return err
 	})
 	if err != nil || state.undelivered == 0 {
 		return err
 	}
-	return w.resolve(ctx, doubt{kind: doubtGap, seq: max(seq, state.deliveredSeq)})
+	// The check needs consumers, so skip it far from the limits. Markers don't expire, so the
+	// stream's first message says nothing about the limit on age.
+	if seq = max(seq, state.deliveredSeq); stream.State.FirstSeq <= seq && !w.hasOldBacklog(stream) {
+		return nil
+	}
+	return w.resolve(ctx, doubt{kind: doubtGap, seq: seq})
+}
+
+func (w *lossWatch) hasOldBacklog(stream *streamState) bool {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	return slices.ContainsFunc(w.partitions, func(p *partition) bool {
+		age := stream.Now.Sub(time.Unix(0, p.progress.lastNs))
+		return p.progress.backlog > 0 && p.progress.lastNs > 0 && age >= stream.maxAge()/2
+	})
 }
 
 func (w *lossWatch) resolve(ctx context.Context, d doubt) error {

@@ -248,16 +248,14 @@ func (p *partition) toEntry(m *message) *entry {
 	} else if e.change = decodeEvent(m, m.Data()); e.change.Key != "" {
 		e.maxBatch = p.options.BatchSize
 	}
-	if m.header("Nats-Marker-Reason") == "" {
+	if m.header("Nats-Marker-Reason") == "" && !p.group.publication().isForeign(m) {
 		e.collection = selection.collectionOf(&e.change)
 	}
 	if e.collection == "" || !selection.hasOperation(e.change.Operation) {
 		e.state, e.key = entryDone, strconv.FormatInt(m.seq, 10)
 	} else if e.change.Key != "" {
 		e.key = e.collection + " " + e.change.Key
-		if p.options.OrderBy != nil {
-			e.setOrderKey(p.options.OrderBy, p.options.AcceptUnreadable)
-		}
+		p.ordering.setKey(e, p.group.expectsKey(m))
 		noteIfUndescribed(e.message, &e.change)
 	}
 	return e
@@ -311,7 +309,8 @@ func (p *partition) needsRenewal(now time.Time) bool {
 
 // sync compares the window with the consumer, and renews the lease.
 func (p *partition) sync(ctx context.Context, s *sender) error {
-	w, known := p.window, p.group.description.Load()
+	w := p.window
+	endSeq, eventSeq := p.group.ends()
 	if p.needsRenewal(time.Now()) {
 		p.renewedAt = time.Now()
 		if err := p.reportProgress(s, w.entries...); err != nil {
@@ -322,21 +321,17 @@ func (p *partition) sync(ctx context.Context, s *sender) error {
 	if err != nil {
 		return err
 	}
-	var eventSeq int64
-	if len(p.partitions) == 1 {
-		for _, each := range known.publications {
-			eventSeq = max(eventSeq, each.link.previous)
-		}
-	}
 	p.state, p.syncedAt = reading.consumerState, time.Now()
-	p.progress.observe(p.state, known.stream.State.LastSeq, eventSeq, p.wasInterrupted)
+	p.progress.observe(p.state, endSeq, eventSeq, p.wasInterrupted)
 	p.wasInterrupted = false
 	if recalled := p.confirm(reading); w.mode == windowReclaiming {
 		p.recallDuringPull(ctx, s, recalled)
 	} else if err := p.recall(ctx, s, recalled); err != nil {
 		return err
 	}
-	p.sharePins()
+	if err := p.sharing.balance(ctx, s.api, p); err != nil {
+		return err
+	}
 	s.api.endOutage()
 	p.isCutOff = false
 	p.updatePhase()
@@ -420,17 +415,6 @@ func (p *partition) warnOfDisowned(started []*entry) {
 		"stalled for longer than the consumer's ack_wait", started[0].seq, p.options.Name)
 }
 
-// sharePins leaves this partition to a standby if this replica has more than its share.
-func (p *partition) sharePins() {
-	w, others := p.window, max(p.state.waitingPulls-p.standbys.ownPulls(), 0)
-	share := (len(p.partitions) + others) / (others + 1)
-	pinned := filtered(p.windows, func(each *window) bool { return each.pin != "" })
-	if w.pin != "" && len(pinned) > share && w.mode == windowComplete && !p.attempts.hasSlowCall() {
-		w.pin, w.mode = "", windowDraining
-		p.standbys.giveTurn(minRest)
-	}
-}
-
 func (p *partition) acknowledge(ctx context.Context, s *sender) error {
 	entries := p.window.nextAcknowledgements(time.Now())
 	if len(entries) == 0 {
@@ -488,6 +472,9 @@ func (p *partition) recallDuringPull(ctx context.Context, s *sender, seqs []int6
 // drain returns the remaining messages, once the handled ones are acknowledged.
 func (p *partition) drain(ctx context.Context, s *sender) error {
 	w, now := p.window, time.Now()
+	if w.isPinned && !p.attempts.mayHang() {
+		p.standbys.postponeTurn()
+	}
 	isLeaving := p.isStopping() || p.standbys.haveTurn()
 	if !isLeaving && p.attempts.hasSlowCall() && w.reclaim(now) {
 		return nil

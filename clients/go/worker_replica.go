@@ -16,25 +16,28 @@ import (
 
 // replica is one call of Run. The first error stops all of its partitions gracefully.
 type replica struct {
-	options *workerOptions
-	group   *group
-	losses  *lossWatch
-	running context.Context // done once the shutdown has begun
-	lasting context.Context // never done, because handlers and acknowledgements outlast that moment
-	stop    context.CancelFunc
-	failed  sync.Once
-	err     error
+	options  *workerOptions
+	group    *group
+	losses   *lossWatch
+	ordering *ordering
+	running  context.Context // done once the shutdown has begun
+	lasting  context.Context // never done, because handlers and acknowledgements outlast that moment
+	stop     context.CancelFunc
+	failed   sync.Once
+	err      error
 
 	scheduleAlarm, doubtAlarm alarm
 	scheduleTimer             *time.Timer // rings scheduleAlarm when a call that was held back is due
 	calls                     sync.WaitGroup
 
-	mu         sync.Mutex
-	partitions []*partition // the slice itself never changes
-	windows    []*window    // those of the partitions
-	policy     *policy
-	scheduler  *scheduler
-	report     *report
+	mu             sync.Mutex
+	partitions     []*partition // the slice itself never changes
+	windows        []*window    // those of the partitions
+	policy         *policy
+	scheduler      *scheduler
+	report         *report
+	sharing        *sharing
+	longestSuccess time.Duration
 }
 
 func runReplica(ctx context.Context, options *workerOptions) error {
@@ -43,6 +46,7 @@ func runReplica(ctx context.Context, options *workerOptions) error {
 		scheduleAlarm: newAlarm(), doubtAlarm: newAlarm(), policy: newPolicy(options.RetryDelay, options.MaxAttempts),
 	}
 	r.losses = &lossWatch{replica: r, reported: map[string]int64{}}
+	r.ordering, r.sharing = &ordering{options: options}, &sharing{replica: r}
 	r.running, r.stop = context.WithCancel(ctx)
 	defer r.stop()
 	if r.guard(r.join()); !r.isStopping() {

@@ -25,6 +25,7 @@ type standbys struct {
 	abandonedUntil                 time.Time
 	wereWaiting                    bool
 	lookedAt, activeAt, restsUntil time.Time
+	rest                           time.Duration
 	consumerSeq                    int64
 }
 
@@ -52,15 +53,23 @@ func (s *standbys) areWaiting() bool {
 }
 
 func (s *standbys) look() bool {
-	var state *consumerState
-	ownPulls := s.ownPulls()
+	var others int
 	s.unlocked(func() {
 		s.guard(s.group.retry(s.running, func(ctx context.Context, a *api) (err error) {
-			state, err = s.consumer.read(ctx, a)
+			s.locked(func() { others, err = s.count(ctx, a) })
 			return err
 		}))
 	})
-	return state != nil && state.waitingPulls > max(ownPulls, s.ownPulls())
+	return others > 0
+}
+
+func (s *standbys) count(ctx context.Context, a *api) (_ int, err error) {
+	var state *consumerState
+	ownPulls := s.ownPulls()
+	if s.unlocked(func() { state, err = s.consumer.read(ctx, a) }); err != nil {
+		return 0, err
+	}
+	return state.waitingPulls - max(ownPulls, s.ownPulls()), nil
 }
 
 // haveTurn says whether this replica rests: it doesn't pull, so that the others get the changes.
@@ -68,7 +77,14 @@ func (s *standbys) haveTurn() bool { return time.Now().Before(s.restsUntil) }
 
 func (s *standbys) giveTurn(rest time.Duration) {
 	s.activeAt = time.Now()
-	s.restsUntil = s.activeAt.Add(rest)
+	s.rest, s.restsUntil = rest, s.activeAt.Add(rest)
+}
+
+// postponeTurn counts a rest from now, because the others can't begin while this replica's calls run.
+func (s *standbys) postponeTurn() {
+	if s.haveTurn() {
+		s.restsUntil = time.Now().Add(s.rest)
+	}
 }
 
 // observe ends the rest if the others have gone.

@@ -4,11 +4,13 @@ import { readFileSync } from "node:fs";
 import { mock } from "node:test";
 import { read, restoreChange, toId, toKey, toToken } from "./mnc-client.mjs";
 import { Audit } from "./src/audit.mjs";
-import { toChange } from "./src/decoding.mjs";
+import { decodeEvent, toChange } from "./src/decoding.mjs";
 import { StreamState } from "./src/delivery.mjs";
 import { classify } from "./src/outage.mjs";
 import { formatPosition, parsePosition } from "./src/position.mjs";
 import { publicationIn } from "./src/publication.mjs";
+import { Entry } from "./src/worker/entry.mjs";
+import { Ordering } from "./src/worker/ordering.mjs";
 import "./test-inbox.mjs";
 import "./test-workers.mjs";
 
@@ -51,6 +53,15 @@ for (const it of vectors.changes) {
   const message = toMessage({ ...it, stored_s: 0 });
   const { operation, action, key = "", document = null } = toChange(message, message.data);
   assert.deepEqual({ ...it, operation, action, key, document }, it);
+}
+
+for (const it of vectors.orders) {
+  const message = toMessage({ ...it, stored_s: 0 });
+  const entry = new Entry(message, decodeEvent(message, message.data), "outbox", 0, 1);
+  const orderBy = it.has_order_by ? (change) => change.document.order : undefined;
+  new Ordering({ orderBy }).setKey(entry, it.expects_key);
+  const outcome = entry.orderError ? "error" : entry.key ? entry.orderKey : "barrier";
+  assert.deepEqual({ ...it, outcome }, it);
 }
 
 const warnings = mock.method(process, "emitWarning", () => {}).mock;

@@ -18,6 +18,7 @@ _EXPONENT_FROM: Final = 1e15
 """Floats of at least this magnitude may be written with an exponent."""
 
 _read: Final = msgspec.json.Decoder().decode
+_skip: Final = msgspec.json.Decoder(Raw).decode
 
 
 def from_json(data: bytes | bytearray | str) -> Any:
@@ -26,6 +27,15 @@ def from_json(data: bytes | bytearray | str) -> Any:
         return _read(data)
     except RecursionError as error:
         raise ValueError("the JSON is nested too deeply") from error
+
+
+def is_json(data: bytes) -> bool:
+    """Return whether `data` is valid JSON in UTF-8, without building its values."""
+    try:
+        _skip(data if data.isascii() else data.decode())
+    except (ValueError, RecursionError):
+        return False
+    return True
 
 
 def reader_of(kind: type[_Object]) -> Callable[[bytes], _Object]:

@@ -8,10 +8,11 @@ Each language has a worker program with this protocol:
   its callback for missed changes ends the worker. With `bson`, each step also has `bson_id` and
   `bson_document`, which it has converted back to canonical Extended JSON.
   With `orders`, the key of a change is its document's `order`; the function fails without one.
+  With `stores`, it reports each change after storing it as JSON and restoring it.
 - The document directs the handler: it waits until the file `gate` exists, kills its process if the
   document has `kills`, and fails in the first `failures` attempts and while the file `outage`
   exists. With `unskippable`, giving up fails too. A batch does that for each change in turn, and is
-  handled as a whole or not at all.
+  handled as a whole or not at all. `takesMs` makes a call slow.
 - It writes each new phase to standard error, as in `phase: running`.
 - It prints a line with the change for each step: `began`, `handled` or `skipped`. The replicas of
   a service append to one file, which therefore has the true order.

@@ -20,13 +20,16 @@ import (
 
 var options struct {
 	mnc.Worker
-	URL                                               string
-	Collection                                        json.RawMessage // a string or a list
-	RetryDelayMs, AckWaitMs, TimeoutMs                time.Duration
-	Skips, Decodes, Broken, StopsIfLost, BSON, Orders bool
+	URL                                                       string
+	Collection                                                json.RawMessage // a string or a list
+	RetryDelayMs, AckWaitMs, TimeoutMs                        time.Duration
+	Skips, Decodes, Broken, StopsIfLost, BSON, Orders, Stores bool
 }
 
 func report(step string, c mnc.Change, batch int) error {
+	if options.Stores {
+		c = must(mnc.RestoreChange(must(c.ToJSON())))
+	}
 	fields := map[string]any{
 		"step": step, "pid": os.Getpid(), "operation": c.Operation, "action": c.Action, "key": c.Key,
 		"sequence": c.Sequence, "event_id": c.EventID, "attempt": c.Attempt, "document": c.Document,
@@ -59,6 +62,7 @@ func handle(ctx context.Context, changes []mnc.Change) error {
 			Outage   string
 			Failures int
 			Kills    bool
+			TakesMs  time.Duration
 		}
 		_ = json.Unmarshal(change.Document, &document) // a drop has none
 		must(0, report("began", change, len(changes)))
@@ -67,6 +71,7 @@ func handle(ctx context.Context, changes []mnc.Change) error {
 				break
 			}
 		}
+		time.Sleep(document.TakesMs * time.Millisecond)
 		if options.TimeoutMs == 0 {
 			must(0, ctx.Err())
 		}

@@ -3,9 +3,10 @@ import { existsSync, writeSync } from "node:fs";
 import { setTimeout as sleep } from "node:timers/promises";
 import { jetstream } from "@nats-io/jetstream";
 import { connect } from "@nats-io/transport-node";
-import { WorkerState, decode, work } from "mnc-client";
+import { WorkerState, decode, restoreChange, work } from "mnc-client";
 
 function report(step, change, batch = 1) {
+  if (stores) change = restoreChange(JSON.stringify(change));
   const { operation, action, key = "", sequence, attempt, document = null } = change;
   const fields = {
     ...{ step, pid: process.pid, operation, action, key, sequence, attempt, document },
@@ -31,9 +32,10 @@ function report(step, change, batch = 1) {
 async function handle(argument, signal) {
   const changes = options.batchSize ? argument : [argument];
   for (const change of changes) {
-    const { gate, kills, outage, failures = 0 } = change.document ?? {};
+    const { gate, kills, outage, takesMs, failures = 0 } = change.document ?? {};
     report("began", change, changes.length);
     while (gate && !existsSync(gate)) await sleep(20, null, { signal });
+    if (takesMs) await sleep(takesMs);
     if (kills) process.kill(process.pid, "SIGKILL");
     const isDown = broken || (outage && existsSync(outage));
     if (isDown || change.attempt <= failures) throw new Error("the mail server is down");
@@ -52,7 +54,7 @@ async function giveUp(change) {
   throw new Error("the dead letter was not stored");
 }
 
-const { url, collection, name, skips, decodes, broken, stopsIfLost, bson, orders, ...options } =
+const { url, collection, name, skips, decodes, broken, stopsIfLost, bson, orders, stores, ...options } =
   JSON.parse(process.argv[2]);
 if (orders) options.orderBy = (change) => change.document.order.toString();
 const { EJSON } = bson ? await import("bson") : {};

@@ -20,6 +20,8 @@ options = json.loads(sys.argv[1])
 
 
 def report(step, change, batch=1):
+    if options.get("stores"):
+        change = mnc_client.restore_change(change.to_json())
     fields = {name: getattr(change, name) for name in _FIELDS}
     fields |= {"batch": batch, "time_ms": change.time and round(change.time.timestamp() * 1000)}
     if not change.document:
@@ -40,6 +42,7 @@ def handle(argument):
         report("began", change, len(changes))
         while "gate" in document and not Path(document["gate"]).exists():
             time.sleep(0.02)
+        time.sleep(document.get("takesMs", 0) / 1000)
         if document.get("kills"):
             os.kill(os.getpid(), signal.SIGKILL)
         is_down = "outage" in document and Path(document["outage"]).exists()

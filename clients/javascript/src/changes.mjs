@@ -1,9 +1,10 @@
 // Follows a collection's changes: decodes the messages of a follower into batches of changes.
 
-import { contentOf, isUnreadable, newChange, noDocument, toChange } from "./decoding.mjs";
+import { contentOf, decodeEvent, isUnreadable, newChange, noDocument, toChange } from "./decoding.mjs";
 import { Reader } from "./follower.mjs";
 import { read } from "./large-payloads.mjs";
 import { formatPosition } from "./position.mjs";
+import { isForeign } from "./publication.mjs";
 import { Api } from "./session.mjs";
 
 /** @import { DeliveredChange } from "./change.mjs" */
@@ -60,7 +61,9 @@ async function* toBatches({ deliveries, position }, reader, options) {
   });
   for (const [index, { message, position }] of deliveries.entries()) {
     if (message.headers?.has("Nats-Marker-Reason")) continue;
+    const known = reader.publication;
     let payload = message.data;
+    if (known?.exactSubject && isForeign(known, decodeEvent(message, payload))) continue;
     try {
       const isLarge = message.headers?.has("Mnc-Payload");
       if (isLarge) payload = await read(reader.api.connection, payload, options);
@@ -88,7 +91,8 @@ async function* toBatches({ deliveries, position }, reader, options) {
       [batch, payloadBytes] = [[], 0];
     }
   }
-  yield upTo(position);
+  // An empty batch says that the follower has caught up.
+  if (batch.length || !deliveries.at(-1)?.message.info.pending) yield upTo(position);
 }
 
 /**

@@ -76,6 +76,21 @@ export function decodeEvent(message, payload) {
  * @returns {DeliveredChange<any>}
  */
 export function toChange(message, payload) {
+  try {
+    return interpret(message, payload);
+  } catch (error) {
+    if (isUnreadable(error)) throw error;
+    throw new NoDocumentError(`message ${message.seq} has none of the formats of NATS_PAYLOAD`);
+  }
+}
+
+/**
+ * Throws any error if the payload's fields have other types than mnc gives them.
+ *
+ * @param {JsMsg} message
+ * @param {Uint8Array} payload
+ */
+function interpret(message, payload) {
   const content = contentOf(message, payload);
   const { body, format } = content;
   const operation = operationOf(message, body);
@@ -121,8 +136,8 @@ export function toUnreadable(message, payload, error) {
   let identity = {};
   try {
     if (DOCUMENT_OPERATIONS.has(operation)) identity = identityOf(message, body);
-  } catch (problem) {
-    if (!isUnreadable(problem)) throw problem;
+  } catch {
+    // Then the change has no key.
   }
   return newChange(message, content, { operation, action: "unreadable", error, ...identity });
 }
@@ -173,14 +188,28 @@ function operationOf({ headers }, body) {
  * @param {JsMsg} message
  * @param {any} body
  */
-function formatOf({ headers }, body) {
+function formatOf(message, body) {
+  const { headers } = message;
   if (!body) return "other";
   if (!headers?.has("ce-type")) return "event";
-  if (!("_id" in body)) return "op" in body && "source" in body ? "envelope" : "other";
+  if (!("_id" in body)) return !isOpaque(message) && isEnvelope(body) ? "envelope" : "other";
   if (typeof body._id?._data !== "string") return "other";
   // The header has only the beginning of a long resume token, and then ends with "G".
   return body._id._data.startsWith(headers.get("ce-id").replace(/G$/, "")) ? "event" : "other";
 }
+
+/**
+ * Say whether a payload is known to be the value of a field. mnc says so since 0.4.0.
+ *
+ * @param {JsMsg} message
+ */
+const isOpaque = ({ headers }) => headers?.get("Mnc-Format") === "field";
+
+/** @param {any} body */
+const isEnvelope = ({ op, source, after }) =>
+  typeof op === "string" &&
+  source?.connector === "mongodb" &&
+  (after === null || typeof after === "string");
 
 /**
  * @param {JsMsg} message
@@ -195,7 +224,8 @@ function identityOf(message, body, document) {
   const idHeader = headers?.has("ce-subject") ? headers.get("ce-subject") : null;
   const idText = idHeader === null ? undefined : decodeURIComponent(idHeader);
   const key = headers?.get("Mnc-Id") || keyOf(message, operationOf(message, body), typedId, idText);
-  const id = hasKnownId(key) ? toId(key) : [typedId, document?._id, idText].find(isDefined);
+  const plainId = isOpaque(message) ? undefined : document?._id;
+  const id = hasKnownId(key) ? toId(key) : [typedId, plainId, idText].find(isDefined);
   return { key, id };
 }
 

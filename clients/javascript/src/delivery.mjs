@@ -137,7 +137,8 @@ export const isTransient = ({ headers }) =>
  */
 export function parseObject(data) {
   try {
-    return data[0] === "{".charCodeAt(0) ? JSON.parse(decoder.decode(data)) : undefined;
+    const first = data.find((byte) => byte > " ".charCodeAt(0));
+    return first === "{".charCodeAt(0) ? JSON.parse(decoder.decode(data)) : undefined;
   } catch {
     return undefined;
   }
@@ -148,6 +149,7 @@ export class StreamState {
   /** @param {StreamInfo} info */
   constructor({ cluster, config, created, state, ts }) {
     this.leader = cluster?.leader ?? "";
+    this.isClustered = !!cluster?.name;
     this.createdS = Math.floor(Date.parse(created) / 1000);
     this.nowMs = Date.parse(String(ts));
     this.firstSeq = state.first_seq;

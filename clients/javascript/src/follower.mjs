@@ -85,7 +85,7 @@ export class Reader {
   /** @type {Consumer | null} */
   #consumer = null;
   /** @type {Publication | null} */
-  #publication = null;
+  publication = null;
   #describedAtMs = 0;
   #hasWarned = false;
   /** The second filter of a partition's follower, for drops and snapshot boundaries. */
@@ -176,7 +176,7 @@ export class Reader {
     }
     if (!this.#audit && this.collection) {
       await this.#describe();
-      if (this.followsMarker && this.#publication) this.subject = this.#publication.subject;
+      if (this.followsMarker && this.publication) this.subject = this.publication.subject;
       this.#addDrops();
     }
     const state = await api.streamState();
@@ -192,9 +192,9 @@ export class Reader {
    * It can't be the default: followers that share a table would erase each other's rows.
    */
   #addDrops() {
-    if (!this.mayLackDrops || !this.#publication?.partitions) return false;
+    if (!this.mayLackDrops || !this.publication?.partitions) return false;
     this.mayLackDrops = false;
-    const { pattern, drops } = this.#publication.partitions;
+    const { pattern, drops } = this.publication.partitions;
     const token = this.subject.split(".")[pattern.split(".").indexOf("{partition}")];
     if (!/^\d+$/.test(token ?? "")) return false;
     if (this.wantsDrops) {
@@ -291,7 +291,7 @@ export class Reader {
    * @param {Position} position
    */
   async #findAnchorAmongDrops(leader, { anchor, anchorNs }) {
-    const drops = this.#publication?.partitions?.drops;
+    const drops = this.publication?.partitions?.drops;
     if (this.#drops || !drops) return null;
     const start = { deliver_policy: "by_start_sequence", opt_start_seq: anchor };
     try {
@@ -308,7 +308,7 @@ export class Reader {
     if (!this.name) return null;
     try {
       const found = await findPublication(this.api, this.name);
-      this.#publication = found ?? this.#publication;
+      this.publication = found ?? this.publication;
       return found;
     } catch (error) {
       if (!(error instanceof PermissionDeniedError) || this.followsMarker) throw error;
@@ -327,7 +327,7 @@ export class Reader {
       throw new UnavailableError(
         "the collection turns out to be partitioned; resubscribing to include its drops",
       );
-    const subject = this.#publication?.subject ?? this.subject;
+    const subject = this.publication?.subject ?? this.subject;
     if (!this.followsMarker || subject === this.subject) return;
     if (this.#hasRead(audit)) throw this.#lost(audit, "NATS_SUBJECT has changed");
     const { anchor, floor } = audit.position;
@@ -349,7 +349,7 @@ export class Reader {
 
   /** @param {Audit} audit */
   #isUnpublished(audit) {
-    return !!(this.collection && this.name) && !this.#publication && !this.#hasRead(audit);
+    return !!(this.collection && this.name) && !this.publication && !this.#hasRead(audit);
   }
 
   /** @param {Audit} audit */
@@ -373,7 +373,7 @@ export class Reader {
         this.#describedAtMs = nowMs;
       });
     }
-    return !!this.#publication?.omitsDocuments;
+    return !!this.publication?.omitsDocuments;
   }
 
   /**

@@ -3,7 +3,7 @@
 
 import { NO_LINK, parseObject, resolveLink } from "./delivery.mjs";
 import { PermissionDeniedError, warn } from "./errors.mjs";
-import { covers, escape } from "./names.mjs";
+import { covers, escape, toName } from "./names.mjs";
 
 /** @import { JsMsg } from "@nats-io/jetstream" */
 /** @import { Link } from "./delivery.mjs" */
@@ -17,9 +17,28 @@ import { covers, escape } from "./names.mjs";
  * @property {Link} link Refers to the last event.
  * @property {boolean} omitsDocuments Whether an update may lack a document that exists.
  * @property {Partitions} [partitions]
+ * @property {boolean} [hasOrderKeys] Whether the partitions are those of the header `Mnc-Key`.
+ * @property {string} [exactSubject] The filter for the present events, if `subject` may match other
+ *   collections too.
+ * @property {string} [database]
  */
 
-/** How `{partition:N}` in NATS_SUBJECT divides a collection's events. */
+/**
+ * Say whether a change on a publication's `subject` belongs to another collection.
+ *
+ * With `{stream}.events.{collection}`, the filter for a collection named `events` matches all
+ * collections. Links, consumers and permissions depend on that filter, so it has to stay.
+ *
+ * @param {Publication} publication
+ * @param {{database: string, collection: string, message: JsMsg}} change
+ */
+export function isForeign({ subject, exactSubject, database }, change) {
+  if (!exactSubject || covers(exactSubject, change.message.subject)) return false;
+  const isSameName = ["", subject.split(".")[1]].includes(toName(change.collection));
+  return !isSameName || !["", database || change.database].includes(change.database);
+}
+
+/** How `{partition:…}` in NATS_SUBJECT divides a collection's events. */
 export class Partitions {
   /**
    * @param {string} pattern The subject filter with `{partition}` in the partition's place.
@@ -44,7 +63,7 @@ export class Partitions {
    */
   fit({ headers, subject }) {
     if (this.count === 1 || headers?.has("Nats-Marker-Reason")) return true;
-    const number = crc32(headers?.get("Mnc-Id") ?? "") % this.count;
+    const number = crc32(headers?.get("Mnc-Key") || headers?.get("Mnc-Id") || "") % this.count;
     return covers(this.filter(number), subject) || covers(this.drops, subject);
   }
 }
@@ -85,7 +104,7 @@ export function publicationIn(marker, stream) {
   const { events = `${stream}.${name}.*.*`, previous, database = "", settings } = fields;
   // A marker keeps its subject when the default database changes, but the events don't.
   const names = [name, name.split("%2E").slice(1).join("%2E"), `${escape(database)}%2E${name}`];
-  const [, second] = events.split(".");
+  const [, second, ...rest] = events.split(".");
   const subject = names.includes(second) ? `${stream}.${second}.>` : events;
   const hasLink = typeof previous === "number";
   return {
@@ -94,7 +113,10 @@ export function publicationIn(marker, stream) {
     omitsDocuments:
       ["off", "whenAvailable"].includes(settings?.fullDocument) ||
       String(settings?.payload).startsWith("field:"),
-    partitions: partitionsIn(events, settings?.partitions),
+    partitions: partitionsIn(events, settings?.partitions ?? settings?.keyPartitions),
+    hasOrderKeys: !!settings?.keyPartitions,
+    exactSubject: names.includes(second) && rest.includes(second) ? events : undefined,
+    database,
   };
 }
 

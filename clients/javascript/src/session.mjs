@@ -30,6 +30,7 @@ const LAST_STATUS_MS = 1_250;
 export const LARGE_MESSAGE_MS = 60_000;
 /** The server deletes a consumer after this time without a pull, in case the client has crashed. */
 const INACTIVE_MS = 30_000;
+const GLANCE_MS = 3000;
 const CREATE_ATTEMPTS = 20;
 /** After so many attempts at a second consumer, a follower gives up its first one to make room. */
 const ATTEMPTS_WITHOUT_SLOT = 6;
@@ -66,6 +67,11 @@ export const STALLED = "Nats-Consumer-Stalled";
 export class Api {
   /** Whether a missing stream is worth waiting for, because it has existed. */
   isStreamKnown = false;
+  /**
+   * Whether to read from any server, which may be behind, and let the consumer expire. That costs a
+   * cluster two entries in its Raft log; reading from the leader costs about nine.
+   */
+  isGlancing = false;
   /** Version 1.0 created consumers without a name, so its users may only have that permission. */
   #usesUnnamedConsumers = false;
   /** @type {Set<Consumer>} */
@@ -265,7 +271,7 @@ export class Api {
       ...(subject === ">" ? {} : { filter_subject: subject }),
       ...start,
       ack_policy: "none",
-      inactive_threshold: INACTIVE_MS * NS_PER_MS,
+      inactive_threshold: (this.isGlancing ? GLANCE_MS : INACTIVE_MS) * NS_PER_MS,
       mem_storage: true, // so that it doesn't outlive a restart that loses messages
     };
     const replicas = [3, 5, 2, 4]; // for an account without the tier R1
@@ -278,7 +284,7 @@ export class Api {
               () => this.#create({ ...config, name: newConsumerName() }),
               () => this.#create(config),
             ));
-        if (!host || !consumer.host || consumer.host === host) return consumer;
+        if (this.isGlancing || !host || !consumer.host || consumer.host === host) return consumer;
         this.release(consumer);
       } catch (error) {
         if (!(error instanceof ApiError)) throw error;
@@ -328,6 +334,7 @@ export class Api {
    */
   release(consumer) {
     this.#consumers.delete(consumer);
+    if (this.isGlancing) return;
     const config = { ...consumer.config, inactive_threshold: NS_PER_MS };
     const body = JSON.stringify({ stream_name: this.stream, config, action: "update" });
     const subject = `${this.prefix}.${consumer.createVerb}`;

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from dataclasses import asdict, dataclass
 from typing import Final
 
-from mnc.encode.headers import encode_headers
+from mnc.encode.headers import encode_headers, labelled_as_json
 from mnc.json_text import from_json, to_json
 from mnc.model import EncodedEvent
 
@@ -33,7 +33,7 @@ def with_reference(event: EncodedEvent, reference: PayloadReference) -> EncodedE
     """Return `event` with its payload replaced by the abridged one plus `reference`."""
     # A short payload is a JSON object with at least one field.
     payload = b'%b,"payload":%b}' % (event.short_payload[:-1], to_json(asdict(reference)))
-    headers = event.headers + encode_headers([(PAYLOAD_HEADER, _IN_OBJECT_STORE)])
+    headers = labelled_as_json(event.headers) + encode_headers([(PAYLOAD_HEADER, _IN_OBJECT_STORE)])
     return event.replace(payload=payload, short_payload=b"", headers=headers)
 
 

@@ -46,6 +46,8 @@ class PayloadWriter:
     """The frames with which the compiled encoder writes the same payloads; see `Plan.frames`."""
     has_transaction: bool = True
     """Whether the payload identifies the event's transaction. If not, a header does."""
+    is_opaque: bool = False
+    """Whether the payload for a document is the application's own, and may not be JSON."""
 
     def __call__(self, change: ChangeEvent, /) -> bytes:
         """Write the payload of a decoded event."""
@@ -75,6 +77,7 @@ def _value_writer(path: str) -> PayloadWriter:
         partial(to_value, path=path.split(".")),
         to_frames(dict.fromkeys(DOCUMENT_OPERATIONS, (value,))),
         has_transaction=False,
+        is_opaque=True,
     )
 
 

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 
 from mnc.config import OversizePolicy, PoisonPolicy
 from mnc.encode.dead_letter import dead_letter
+from mnc.encode.headers import labelled_as_json
 from mnc.encode.payload_reference import with_reference
 from mnc.errors import NatsError, PayloadTooLargeError
 from mnc.model import EncodedEvent
@@ -63,7 +64,8 @@ class Remedies:
             reference = await self.payloads.put(event.message_id, event.payload, key=key)
             return with_reference(event, reference)
         if is_too_large:
-            event = event.replace(payload=event.short_payload, short_payload=b"")
+            headers = labelled_as_json(event.headers)
+            event = event.replace(payload=event.short_payload, short_payload=b"", headers=headers)
         if event.dead_letter is not None:
             return event
         return dead_letter(event, error, subject=self.dead_letters)

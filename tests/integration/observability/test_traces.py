@@ -22,13 +22,16 @@ class _Collector:
 
 
 def test_messages_carry_the_trace_context_of_exported_publish_spans(deploy):
-    """Each `traceparent` header refers to an `mnc.publish` span that the collector received."""
+    """Each `traceparent` header refers to an `mnc.publish` span that the collector received.
+
+    The exception is a message that copies this header from a field, in any letter case.
+    """
     collector = _Collector()
     with http_server(collector.receive) as url:
         deployment = deploy()
-        deployment.start_ready(OTEL_EXPORTER_OTLP_ENDPOINT=url)
+        deployment.start_ready(OTEL_EXPORTER_OTLP_ENDPOINT=url, NATS_HEADER_FIELDS="TraceParent")
         for name in deployment.collections:
-            deployment.db[name].insert_many({"n": n} for n in range(5))
+            deployment.db[name].insert_many([{}, {}, {"TraceParent": "own"}, {}, {}])
         deployment.finish(10)  # the shutdown flushes the spans
     assert collector.services == {"mnc"}
     assert {span.name for span in collector.spans} == {"mnc.batch", "mnc.publish", "mnc.checkpoint"}
@@ -37,5 +40,7 @@ def test_messages_carry_the_trace_context_of_exported_publish_spans(deploy):
         for span in collector.spans
         if span.name == "mnc.publish"
     }
-    named = {tuple(m.headers["traceparent"].split("-")[1:3]) for m in deployment.oracle.messages()}
-    assert named == attempts
+    headers = [it.headers for it in deployment.oracle.messages()]
+    assert [it.get("traceparent") for it in headers if "TraceParent" in it] == [None, None]
+    named = {tuple(it["traceparent"].split("-")[1:3]) for it in headers if "TraceParent" not in it}
+    assert named <= attempts

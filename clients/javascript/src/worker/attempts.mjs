@@ -151,6 +151,7 @@ export class Attempts {
       this.#policy.succeed(call, windows);
       replica.report.succeed(batch.map((it) => it.seq), now());
       replica.state.failures = 0;
+      replica.longestSuccessMs = Math.max(replica.longestSuccessMs, now() - call.beganAtMs);
       return null;
     }
     const nowMs = now();
@@ -375,6 +376,11 @@ export class Attempts {
   slowCalls(longerThanMs = SLOW_MS) {
     const beganBeforeMs = now() - longerThanMs;
     return [...this.running.keys()].filter((it) => it.beganAtMs < beganBeforeMs);
+  }
+
+  /** Say whether a slow call has taken twice as long as any that has succeeded. */
+  mayHang() {
+    return this.slowCalls(Math.max(SLOW_MS, 2 * this.#replica.longestSuccessMs)).length > 0;
   }
 
   warnIfSlow() {

@@ -11,7 +11,7 @@
 
 /** An unacknowledged message that this replica holds. */
 export class Entry {
-  /** A second key, from `orderBy`; empty if there is none. */
+  /** A second key, from `orderBy` or the header `Mnc-Key`; empty if there is none. */
   orderKey = "";
   /**
    * What `orderBy` has thrown. Every attempt fails with it.

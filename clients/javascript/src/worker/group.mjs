@@ -8,12 +8,14 @@ import { isDeepStrictEqual } from "node:util";
 import { NS_PER_MS } from "../delivery.mjs";
 import { isNotFound, warn, workLost } from "../errors.mjs";
 import { QUIET_MS } from "../follower.mjs";
-import { toName } from "../names.mjs";
-import { Partitions, findPublication, warnOfUnpublished } from "../publication.mjs";
+import { covers, toName } from "../names.mjs";
+import { Partitions, findPublication, isForeign, warnOfUnpublished } from "../publication.mjs";
 import { Api, PULL_WAIT_MS } from "../session.mjs";
 import { Consumer, PINNING, resized } from "./consumer.mjs";
+import { now } from "./waiting.mjs";
 
-/** @import { StreamState } from "../delivery.mjs" */
+/** @import { DeliveredChange } from "../change.mjs" */
+/** @import { Message, StreamState } from "../delivery.mjs" */
 /** @import { Publication } from "../publication.mjs" */
 /** @import { NatsConnection } from "../session.mjs" */
 /** @import { ConsumerState } from "./consumer.mjs" */
@@ -21,10 +23,12 @@ import { Consumer, PINNING, resized } from "./consumer.mjs";
 
 /** Outlasts the pulls that were sent before a consumer got its pin, which ignore the pin. */
 const RESIZE_STEP_MS = 2000;
+/** Tells `mnc workers repartition` which partitions the replicas accept. */
+const ORDER_NOTE = "mnc.order";
 
 /** A worker's consumers, and what was last read about its stream and its collections. */
 export class Group {
-  /** Known after `findStream`, and always read before `publications`. */
+  /** Known after `findStream`. */
   streamState = /** @type {StreamState} */ ({});
   /** An unpartitioned worker has one partition, whose pattern lists its filters with spaces. */
   partitions = new Partitions("", 1);
@@ -34,10 +38,14 @@ export class Group {
   publications = new Map();
   /** @type {Map<string, Promise<Publication | null>>} */
   #lookedUp = new Map();
+  /** @type {string[]} */
+  #keyedSubjects = [];
+  #markersReadAt = { ms: 0, seq: 0 };
   #hasWarnedOfPartitions = false;
   /** 0 for a start from now, until the stream has answered. */
   #startSeq;
   #options;
+  #order;
   #stopping;
 
   /**
@@ -54,6 +62,7 @@ export class Group {
     this.consumers = [new Consumer(this.name)];
     this.#startSeq = options.fromNow ? 0 : options.startSequence || 1;
     this.#options = options;
+    this.#order = options.orderBy ? "custom" : "subject";
     this.#stopping = stopping;
   }
 
@@ -117,6 +126,37 @@ export class Group {
     return this.#lookedUp.get(collection);
   }
 
+  /**
+   * Say whether the filter of a single collection has matched another one's change.
+   *
+   * @param {DeliveredChange} change
+   */
+  isForeign(change) {
+    const known = this.publications.get(this.#options.selection.text);
+    return !!known && isForeign(known, change);
+  }
+
+  /**
+   * Say whether only order keys keep the changes of an event's collection in order.
+   *
+   * @param {Message} event
+   */
+  expectsKey({ subject }) {
+    return this.#options.concurrency > 1 && this.#keyedSubjects.some((it) => covers(it, subject));
+  }
+
+  /**
+   * Return how far an idle consumer has got, and the last event that it must have delivered.
+   *
+   * A marker can be older than the stream's state, so only the marker applies if there is one.
+   */
+  ends() {
+    const known = this.partitions.count === 1 ? [...this.publications.values()] : [];
+    const eventSeq = Math.max(0, ...known.map((it) => it.link.previous));
+    const hasLinks = eventSeq && this.streamState.hasMarkers;
+    return { endSeq: hasLinks ? eventSeq : this.streamState.lastSeq, eventSeq };
+  }
+
   // --- joining -----------------------------------------------------------------------------------
 
   /** Throw if the stream is missing, unless the worker is to wait for it. */
@@ -165,12 +205,31 @@ export class Group {
     const state = await api.streamState();
     api.isStreamKnown = true;
     this.#startSeq ||= state.lastSeq + 1;
+    this.#remember(state, await this.#readMarkers(api, state));
+  }
+
+  /**
+   * @param {Api} api
+   * @param {StreamState} state
+   */
+  async #readMarkers(api, state) {
     const publications = new Map();
     // In a work queue, reading a marker would remove it.
     for (const name of state.keepsReadMessages ? this.#options.selection.names : []) {
       const found = await findPublication(api, toName(name));
       if (found) publications.set(name, found);
     }
+    return publications;
+  }
+
+  /**
+   * @param {StreamState} state
+   * @param {Map<string, Publication>} publications
+   */
+  #remember(state, publications) {
+    const keyed = [...publications.values()].filter((it) => it.hasOrderKeys);
+    this.#keyedSubjects = keyed.map((it) => it.subject);
+    this.#markersReadAt = { ms: now(), seq: state.lastSeq };
     this.streamState = state;
     this.publications = publications;
     this.#lookedUp.clear();
@@ -201,6 +260,7 @@ export class Group {
       states.push(await this.#joinPartition(api, number, first));
     }
     await this.#checkSubjects(api);
+    await this.consumers[0].note(api, ORDER_NOTE, () => this.#order);
     return states;
   }
 
@@ -216,6 +276,9 @@ export class Group {
       problem = `exists for another collection or list, ${noted["mnc.collection"]}`;
     } else if (this.partitions.count > 1 && this.#options.orderBy) {
       problem = "has partitions, across which `orderBy` can't keep an order";
+      if (this.#keyedSubjects.length) {
+        problem += " (without that option, it orders by the key in NATS_SUBJECT)";
+      }
     } else return;
     throw new Error(
       `the worker ${this.name} ${problem}: to change that and keep its backlog, stop its ` +
@@ -284,17 +347,20 @@ export class Group {
     }
     if (!selection.isSingle) {
       const isKnown = !selection.hasGlobs && this.publications.size === defaults.length;
-      const subjects = new Set(Array.from(this.publications.values(), (it) => it.subject));
-      return new Partitions(isKnown ? [...subjects].sort().join(" ") : `${this.stream}.>`, 1);
+      const found = [...new Set(Array.from(this.publications.values(), (it) => it.subject))];
+      const subjects = found.filter((it) => !found.some((by) => by !== it && covers(by, it)));
+      return new Partitions(isKnown ? subjects.sort().join(" ") : `${this.stream}.>`, 1);
     }
     const known = this.publications.get(selection.text);
     if (!known) {
       return (await sample(api, defaults[0], 1)).length ? new Partitions(defaults[0], 1) : null;
     }
-    const { subject, partitions } = known;
+    const { subject, partitions, hasOrderKeys } = known;
     if (partitions && !this.#options.orderBy) {
       const events = await sample(api, subject, this.#startSeq);
-      if (events.every((event) => partitions.fit(event))) return partitions;
+      const lacksKeys =
+        hasOrderKeys && events.some((it) => it.headers?.has("Mnc-Id") && !it.headers.has("Mnc-Key"));
+      if (!lacksKeys && events.every((event) => partitions.fit(event))) return partitions;
     }
     return new Partitions(subject, 1);
   }
@@ -312,11 +378,12 @@ export class Group {
   #config(number) {
     const [own, window] = [this.partitions, this.#options.maxAckPending];
     const filters = own.count > 1 ? [own.filter(number), own.drops] : own.pattern.split(" ");
+    const notes = { "mnc.floor": String(this.floorSeq), [ORDER_NOTE]: this.#order };
     return {
       ack_policy: "explicit",
       ack_wait: Math.round(this.ackWaitMs * NS_PER_MS),
       max_ack_pending: window,
-      metadata: { ...this.#identity(), "mnc.floor": String(this.floorSeq) },
+      metadata: { ...this.#identity(), ...notes },
       ...(window > 1 ? PINNING : {}),
       ...(this.#startSeq === 1 ? {} : startingAt(this.#startSeq)),
       ...(filters.length > 1 ? { filter_subjects: filters } : { filter_subject: filters[0] }),
@@ -331,9 +398,27 @@ export class Group {
     for (;;) {
       if (await resize()) await resize(); // the pin and the size
       await sleep(this.intervalMs, null, { signal: this.#stopping });
-      await this.retry((api) => this.#describe(api));
+      const isSame = this.streamState.isClustered && (await this.retry((api) => this.#glance(api)));
+      if (!isSame) await this.retry((api) => this.#describe(api));
       await this.retry((api) => this.#checkSubjects(api));
     }
+  }
+
+  /**
+   * Work like #describe, but spare a cluster's Raft log. Returns false if settings differ: only the
+   * stream's leader can say whether they have really changed.
+   *
+   * @param {Api} api
+   */
+  async #glance(api) {
+    const state = (this.streamState = await api.streamState());
+    const isDue = now() >= this.#markersReadAt.ms + 1.5 * this.intervalMs;
+    if (!isDue || state.lastSeq === this.#markersReadAt.seq) return true;
+    api.isGlancing = true;
+    const found = await this.#readMarkers(api, state);
+    const isSame = isDeepStrictEqual(settingsIn(found), settingsIn(this.publications));
+    if (isSame) this.#remember(state, found);
+    return isSame;
   }
 
   /**
@@ -358,11 +443,13 @@ export class Group {
   /** @param {Api} api */
   async #checkSubjects(api) {
     const own = this.partitions;
-    for (const { subject, partitions, link } of this.publications.values()) {
+    for (const { subject, partitions, link, hasOrderKeys } of this.publications.values()) {
       let isSame;
       if (own.count === 1) {
-        isSame = own.pattern === `${this.stream}.>` || own.pattern.split(" ").includes(subject);
-        if (partitions && partitions.count > 1) this.#warnOfUnusedPartitions();
+        isSame = this.#options.selection.isSingle
+          ? own.pattern === subject
+          : own.pattern.split(" ").some((it) => covers(it, subject));
+        if (partitions && partitions.count > 1) this.#warnOfUnusedPartitions(hasOrderKeys);
       } else if (partitions) {
         isSame = isDeepStrictEqual(partitions, own);
       } else {
@@ -374,13 +461,21 @@ export class Group {
     }
   }
 
-  #warnOfUnusedPartitions() {
-    if (this.#options.changesAtOnce > 1 || this.#hasWarnedOfPartitions) return;
+  #warnOfUnusedPartitions(hasOrderKeys = false) {
+    if (this.#hasWarnedOfPartitions) return;
     this.#hasWarnedOfPartitions = true;
-    warn(
-      `the worker ${this.name} handles one change at a time, because it started before the ` +
-        "present partitions or has several collections: set `concurrency`",
-    );
+    if (hasOrderKeys && this.#options.selection.isSingle) {
+      warn(
+        `only one replica of the worker ${this.name} works at a time, because it has \`orderBy\` ` +
+          "or started before the present partitions: to use them, remove that option, and run " +
+          "`mnc workers repartition`",
+      );
+    } else if (this.#options.changesAtOnce === 1) {
+      warn(
+        `the worker ${this.name} handles one change at a time, because it started before the ` +
+          "present partitions or has several collections: set `concurrency`",
+      );
+    }
   }
 
   subjectsChanged() {
@@ -391,6 +486,10 @@ export class Group {
     );
   }
 }
+
+/** @param {Map<string, Publication>} publications */
+const settingsIn = (publications) =>
+  Array.from(publications, ([name, it]) => ({ ...it, name, link: null }));
 
 /** @param {number} seq */
 const startingAt = (seq) => ({ deliver_policy: "by_start_sequence", opt_start_seq: seq });

@@ -69,7 +69,16 @@ export class LossWatch {
     const [{ group }, { seq }] = [this.#replica, slowest];
     const consumer = group.consumers[partitions.indexOf(slowest)];
     const { undelivered, deliveredSeq } = await group.retry((api) => consumer.read(api));
-    if (undelivered) await this.#resolve({ kind: "gap", seq: Math.max(seq, deliveredSeq) });
+    const stream = await group.retry((api) => api.streamState());
+    const reachedSeq = Math.max(seq, deliveredSeq);
+    // The check needs consumers, so skip it far from the limits. Markers don't expire, so the
+    // stream's first message says nothing about the limit on age.
+    const isOld = partitions
+      .filter((it) => it.backlog && it.lastStoredNs)
+      .some((it) => stream.nowMs - toMs(it.lastStoredNs) >= stream.maxAgeMs / 2);
+    if (undelivered && (isOld || stream.firstSeq > reachedSeq)) {
+      await this.#resolve({ kind: "gap", seq: reachedSeq });
+    }
   }
 
   /** @param {Doubt} doubt */

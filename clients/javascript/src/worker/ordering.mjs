@@ -1,29 +1,64 @@
-// Gives a change the key that the option `orderBy` chooses.
+// Gives a change its order key: the result of `orderBy`, or else that of `{partition:N:PATH}`.
 
 import { asOutboxMessage } from "../decoding.mjs";
+import { warn } from "../errors.mjs";
 
 /** @import { Entry } from "./entry.mjs" */
 /** @import { Options } from "./options.mjs" */
 
-/**
- * Call `orderBy` for a document's change.
- *
- * @param {Entry} entry
- * @param {Options} options
- */
-export function setOrderKey(entry, { orderBy, acceptUnreadable }) {
-  if (entry.message.headers?.has("Mnc-Payload")) {
-    entry.key = ""; // the payload isn't fetched yet, so only a barrier is safe
-    return;
+const KEYLESS_BEFORE_WARNING = 5;
+
+/** The order of one replica. */
+export class Ordering {
+  #hasFoundKey = false;
+  #keyless = 0;
+  #options;
+
+  /** @param {Options} options */
+  constructor(options) {
+    this.#options = options;
   }
-  const { change } = entry;
-  const mayBeOutbox = change.action === "unreadable" && !acceptUnreadable;
-  try {
-    const key = orderBy?.(mayBeOutbox ? asOutboxMessage(change) : change) ?? "";
-    const value = /** @type {any} */ (key).toJSON?.() ?? key; // an ObjectId equals its text
-    const text = typeof value === "object" ? JSON.stringify(value) : String(value);
-    entry.orderKey = text && `$${text}`; // no collection's name has a $
-  } catch (error) {
-    entry.orderError = { error };
+
+  /**
+   * Order a document's change. If its key is unknown, only a barrier is safe.
+   *
+   * @param {Entry} entry
+   * @param {boolean} expectsKey
+   */
+  setKey(entry, expectsKey) {
+    const [{ orderBy }, { headers }] = [this.#options, entry.message];
+    const key = headers?.get("Mnc-Key");
+    if (orderBy && !headers?.has("Mnc-Payload")) this.#call(entry);
+    else if (orderBy) entry.key = ""; // the payload isn't fetched yet
+    else if (key) entry.orderKey = `$${entry.collection} ${key}`; // no collection's name has a $
+    else if (expectsKey) entry.key = ""; // the message is older than the partitions
+  }
+
+  /** @param {Entry} entry */
+  #call(entry) {
+    const { orderBy, acceptUnreadable } = this.#options;
+    let { change } = entry;
+    if (change.action === "unreadable" && !acceptUnreadable) change = asOutboxMessage(change);
+    try {
+      const key = orderBy?.(change) ?? "";
+      const value = /** @type {any} */ (key).toJSON?.() ?? key; // an ObjectId equals its text
+      const text = typeof value === "object" ? JSON.stringify(value) : String(value);
+      entry.orderKey = text && `$${text}`;
+    } catch (error) {
+      entry.orderError = { error };
+      return;
+    }
+    const hasDocument = change.action === "upsert" || change.operation === "insert";
+    if (entry.orderKey) this.#hasFoundKey = true;
+    else if (hasDocument) this.#countKeyless();
+  }
+
+  #countKeyless() {
+    if (++this.#keyless !== KEYLESS_BEFORE_WARNING || this.#hasFoundKey) return;
+    warn(
+      `\`orderBy\` of the worker ${this.#options.name} has found no key in its first ` +
+        `${this.#keyless} changes, so it keeps no order among them: check the field's name; a ` +
+        "document or an array gives no header, but works with {partition:N:PATH} in NATS_SUBJECT",
+    );
   }
 }

@@ -14,8 +14,6 @@ import { Attempts } from "./attempts.mjs";
 import { PRIORITY_GROUP } from "./consumer.mjs";
 import { Entry, inStreamOrder } from "./entry.mjs";
 import { HANDOVER_NOTE, inherit, toNote } from "./handover.mjs";
-import { setOrderKey } from "./ordering.mjs";
-import { MIN_REST_MS } from "./policy.mjs";
 import { PROGRESS_NOTE } from "./progress.mjs";
 import { inheritReport, leaveReport } from "./reporting.mjs";
 import { Alarm, now } from "./waiting.mjs";
@@ -51,7 +49,6 @@ export class Partition {
   #replica;
   #group;
   #number;
-  #consumer;
   #standbys;
   #inbox;
   #renewMs;
@@ -68,7 +65,7 @@ export class Partition {
     this.#replica = replica;
     this.#group = group;
     this.#number = number;
-    this.#consumer = group.consumers[number];
+    this.consumer = group.consumers[number];
     this.state = state;
     this.#renewMs = group.ackWaitMs / 5;
     this.#pullMs = Math.min(PULL_WAIT_MS, this.#renewMs);
@@ -212,7 +209,7 @@ export class Partition {
     window.notePull(this.#pulledAtMs);
     this.#standbys.ownPulls = 1;
     const status = await api
-      .pull(this.#consumer.name, request, this.#inbox)
+      .pull(this.consumer.name, request, this.#inbox)
       .finally(() => (this.#standbys.ownPulls = 0));
     if (!status) return;
     const { code, description } = status;
@@ -249,19 +246,20 @@ export class Partition {
   #toEntry(message) {
     const { partitions } = this.#group;
     if (!partitions.fit(message)) throw this.#group.subjectsChanged();
-    const { selection, batchSize, orderBy } = this.#replica.options;
+    const { selection, batchSize } = this.#replica.options;
     const { headers, seq } = message;
     // A large payload is fetched for one call at a time, to bound the memory. The reference to it
     // has the operation and the key.
     const maxBatch = headers?.has("Mnc-Payload") ? 1 : batchSize || 1;
     const change = decodeEvent(message, message.data);
-    const collection = headers?.has("Nats-Marker-Reason") ? "" : selection.collectionOf(change);
+    const isOther = headers?.has("Nats-Marker-Reason") || this.#group.isForeign(change);
+    const collection = isOther ? "" : selection.collectionOf(change);
     const entry = new Entry(message, change, collection, now(), maxBatch);
     entry.isShared = partitions.count > 1 && covers(partitions.drops, message.subject);
     if (!collection || !selection.hasOperation(change)) {
       entry.state = "done";
       entry.key = String(seq);
-    } else if (entry.key && orderBy) setOrderKey(entry, this.#replica.options);
+    } else if (entry.key) this.#replica.ordering.setKey(entry, this.#group.expectsKey(message));
     return entry;
   }
 
@@ -284,9 +282,7 @@ export class Partition {
 
   async #sync() {
     const { window } = this;
-    const { streamState, partitions, publications } = this.#group;
-    const known = partitions.count === 1 ? [...publications.values()] : [];
-    const eventSeq = Math.max(0, ...known.map((it) => it.link.previous));
+    const { endSeq, eventSeq } = this.#group.ends();
     if (this.#needsRenewal()) this.#reportProgress();
     let reading, pauses;
     for (;;) {
@@ -299,13 +295,13 @@ export class Partition {
       if (!share || !window.lacksDeliveries(reading)) break;
       await sleep(share * this.#pullMs);
     }
-    this.progress.observe(reading.state, streamState.lastSeq, eventSeq, this.#wasInterrupted);
+    this.progress.observe(reading.state, endSeq, eventSeq, this.#wasInterrupted);
     const recalled = this.#confirm(reading);
     if (recalled.length) {
       if (window.mode === "reclaiming") this.#replica.spawn(this.#recallDuringPull(recalled));
       else await this.#recall(this.api, recalled);
     }
-    this.#sharePins(reading.state);
+    await this.#replica.sharing.balance(this);
     this.api.outage.end();
     this.#replica.updatePhase();
     this.#replica.scheduleSoon();
@@ -322,9 +318,9 @@ export class Partition {
   /** @returns {Promise<Reading>} */
   async #read() {
     const [held, askedAtMs, reportedAtMs] = [this.window.size, now(), this.#renewedAtMs];
-    const state = await this.#consumer.read(this.api).catch((error) => {
+    const state = await this.consumer.read(this.api).catch((error) => {
       if (!hasCode(error, NO_CONSUMER) || ++this.#absences < MAX_ABSENCES) throw error;
-      throw workLost(`the consumer ${this.#consumer.name} or its stream was deleted`);
+      throw workLost(`the consumer ${this.consumer.name} or its stream was deleted`);
     });
     this.#absences = 0;
     return { state, missing: state.unacknowledged - held, askedAtMs, reportedAtMs };
@@ -360,23 +356,6 @@ export class Partition {
       `message ${started[0].seq} of the worker ${this.#group.name} may be handled twice: NATS was ` +
         "unreachable, or the process stalled for longer than the consumer's ack_wait",
     );
-  }
-
-  /**
-   * Leave this partition to a standby if this replica has more than its share.
-   *
-   * @param {ConsumerState} state
-   */
-  #sharePins(state) {
-    const { window } = this;
-    const { partitions } = this.#replica;
-    const share = Math.ceil(partitions.length / (state.waitingPulls + 1));
-    const isSettled = window.mode === "complete" && !this.attempts.slowCalls().length;
-    if (window.pin && isSettled && partitions.filter((it) => it.window.pin).length > share) {
-      window.pin = "";
-      window.mode = "draining";
-      this.#standbys.giveTurn(MIN_REST_MS);
-    }
   }
 
   // --- answering ---------------------------------------------------------------------------------
@@ -430,6 +409,7 @@ export class Partition {
   async #drain() {
     const { window, attempts } = this;
     const nowMs = now();
+    if (window.isPinned && !attempts.mayHang()) this.#standbys.postponeTurn();
     const isLeaving = this.#replica.stopping.aborted || this.#standbys.haveTurn;
     if (!isLeaving && attempts.slowCalls().length && window.reclaim(nowMs)) return;
     if (attempts.running.size || window.nextAcknowledgements(nowMs).length) {
@@ -449,7 +429,7 @@ export class Partition {
       const nowMs = this.#replica.stopping.aborted ? Infinity : now();
       return toNote(this.window.list(), state.metadata, state.acknowledgedSeq, nowMs);
     };
-    const write = (/** @type {Api} */ api) => this.#consumer.note(api, HANDOVER_NOTE, text);
+    const write = (/** @type {Api} */ api) => this.consumer.note(api, HANDOVER_NOTE, text);
     await this.#group.retry(write, AbortSignal.timeout(HANDOVER_NOTE_MS)).catch(() => {});
   }
 
@@ -471,12 +451,12 @@ export class Partition {
   async #leaveNote() {
     const api = this.#group.newApi(AbortSignal.timeout(FAREWELL_MS));
     const { lastSeq } = await api.streamState();
-    const state = await this.#consumer.read(api);
+    const state = await this.consumer.read(api);
     this.progress.observe(state, lastSeq);
     // The ack floor of a quiet partition can be far older than its unacknowledged messages.
     const oldestSeq = Math.max(state.acknowledgedSeq + 1, this.#returnedSeq);
     const note = this.progress.toNote(state.unacknowledged ? oldestSeq : 0);
-    await this.#consumer.note(api, PROGRESS_NOTE, () => note);
+    await this.consumer.note(api, PROGRESS_NOTE, () => note);
     await leaveReport(this.#replica, this.#number, state, api);
   }
 }

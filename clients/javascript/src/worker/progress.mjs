@@ -69,6 +69,11 @@ export class Progress {
     this.doubts.push({ kind: "gap", seq: Math.max(this.seq, ...others) });
   }
 
+  /** When the latest message that was delivered here was stored; 0 if there is none. */
+  get lastStoredNs() {
+    return this.#last.storedNs;
+  }
+
   /**
    * Return the note for the next replica, which finds unresolved doubts again.
    *

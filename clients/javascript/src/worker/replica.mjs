@@ -4,12 +4,14 @@ import { setMaxListeners } from "node:events";
 import { setImmediate as immediate } from "node:timers/promises";
 import { Group } from "./group.mjs";
 import { LossWatch } from "./losses.mjs";
+import { Ordering } from "./ordering.mjs";
 import { Partition } from "./partition.mjs";
 import { Policy } from "./policy.mjs";
 import { Progress } from "./progress.mjs";
 import { Report } from "./report.mjs";
 import { keepReporting } from "./reporting.mjs";
 import { Scheduler } from "./scheduler.mjs";
+import { Sharing } from "./sharing.mjs";
 import { after, now, unless } from "./waiting.mjs";
 
 /** @import { NatsConnection } from "../session.mjs" */
@@ -33,6 +35,9 @@ export class Replica {
   stopping = this.#stopper.signal;
   /** @type {LossWatch} */
   losses = new LossWatch(this);
+  /** @type {Sharing} */
+  sharing = new Sharing(this);
+  longestSuccessMs = 0;
   /** @type {Set<Promise<unknown>>} */
   #tasks = new Set();
   /** @type {Thrown | undefined} */
@@ -55,6 +60,7 @@ export class Replica {
     this.state = state;
     this.group = new Group(connection, stream, options, this.stopping);
     this.policy = new Policy(options.retryDelayMs, options.maxAttempts);
+    this.ordering = new Ordering(options);
     setMaxListeners(0, this.stopping); // each partition and each call may listen
   }
 

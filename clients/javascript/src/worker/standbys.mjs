@@ -4,6 +4,7 @@ import { setTimeout as sleep } from "node:timers/promises";
 import { MIN_REST_MS } from "./policy.mjs";
 import { now } from "./waiting.mjs";
 
+/** @import { Api } from "../session.mjs" */
 /** @import { Consumer, ConsumerState } from "./consumer.mjs" */
 /** @import { Group } from "./group.mjs" */
 
@@ -19,6 +20,7 @@ export class Standbys {
   #validUntilMs = -Infinity;
   #activeAtMs = -Infinity;
   #restsUntilMs = -Infinity;
+  #restMs = 0;
   #consumerSeq = 0;
   #group;
   #consumer;
@@ -48,9 +50,14 @@ export class Standbys {
   }
 
   async #look() {
+    return (await this.#group.retry((api) => this.count(api))) > 0;
+  }
+
+  /** @param {Api} api */
+  async count(api) {
     const { ownPulls } = this;
-    const state = await this.#group.retry((api) => this.#consumer.read(api));
-    return state.waitingPulls > Math.max(ownPulls, this.ownPulls);
+    const state = await this.#consumer.read(api);
+    return state.waitingPulls - Math.max(ownPulls, this.ownPulls);
   }
 
   /** Whether this replica *rests*: it doesn't pull, so that the others get the changes. */
@@ -62,6 +69,12 @@ export class Standbys {
   giveTurn(restMs) {
     this.#activeAtMs = now();
     this.#restsUntilMs = this.#activeAtMs + restMs;
+    this.#restMs = restMs;
+  }
+
+  /** Count a rest from now, because the others can't begin while this replica's calls run. */
+  postponeTurn() {
+    if (this.haveTurn) this.#restsUntilMs = now() + this.#restMs;
   }
 
   /**

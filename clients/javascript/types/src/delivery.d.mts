@@ -86,6 +86,7 @@ export class StreamState {
     /** @param {StreamInfo} info */
     constructor({ cluster, config, created, state, ts }: StreamInfo);
     leader: string;
+    isClustered: boolean;
     createdS: number;
     nowMs: number;
     firstSeq: number;

@@ -47,6 +47,8 @@ export class Reader {
      * @param {string} [collection]
      */
     constructor(api: Api, subject: string | undefined, options: StartOptions & PartitionOptions, collection?: string);
+    /** @type {Publication | null} */
+    publication: Publication | null;
     api: Api;
     collection: string | undefined;
     /** The collection whose marker applies, as in subjects; empty if there is none to read. */
@@ -108,6 +110,7 @@ export type PartitionOptions = {
 import type { NatsConnection } from "./session.mjs";
 import type { RequestOptions } from "./session.mjs";
 import type { JsMsg } from "@nats-io/jetstream";
+import type { Publication } from "./publication.mjs";
 import { Api } from "./session.mjs";
 import type { Position } from "./position.mjs";
 import type { Delivery } from "./delivery.mjs";

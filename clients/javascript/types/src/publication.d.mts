@@ -1,3 +1,33 @@
+/** @import { JsMsg } from "@nats-io/jetstream" */
+/** @import { Link } from "./delivery.mjs" */
+/** @import { Api } from "./session.mjs" */
+/**
+ * How mnc publishes a collection.
+ *
+ * @typedef {object} Publication
+ * @property {string} subject The filter for the collection's events.
+ * @property {Link} link Refers to the last event.
+ * @property {boolean} omitsDocuments Whether an update may lack a document that exists.
+ * @property {Partitions} [partitions]
+ * @property {boolean} [hasOrderKeys] Whether the partitions are those of the header `Mnc-Key`.
+ * @property {string} [exactSubject] The filter for the present events, if `subject` may match other
+ *   collections too.
+ * @property {string} [database]
+ */
+/**
+ * Say whether a change on a publication's `subject` belongs to another collection.
+ *
+ * With `{stream}.events.{collection}`, the filter for a collection named `events` matches all
+ * collections. Links, consumers and permissions depend on that filter, so it has to stay.
+ *
+ * @param {Publication} publication
+ * @param {{database: string, collection: string, message: JsMsg}} change
+ */
+export function isForeign({ subject, exactSubject, database }: Publication, change: {
+    database: string;
+    collection: string;
+    message: JsMsg;
+}): boolean;
 /**
  * @param {JsMsg} marker
  * @param {string} stream
@@ -17,19 +47,7 @@ export function findPublication(api: Api, name: string): Promise<Publication | n
  * @param {string} collection
  */
 export function warnOfUnpublished(stream: string, collection: string): void;
-/** @import { JsMsg } from "@nats-io/jetstream" */
-/** @import { Link } from "./delivery.mjs" */
-/** @import { Api } from "./session.mjs" */
-/**
- * How mnc publishes a collection.
- *
- * @typedef {object} Publication
- * @property {string} subject The filter for the collection's events.
- * @property {Link} link Refers to the last event.
- * @property {boolean} omitsDocuments Whether an update may lack a document that exists.
- * @property {Partitions} [partitions]
- */
-/** How `{partition:N}` in NATS_SUBJECT divides a collection's events. */
+/** How `{partition:…}` in NATS_SUBJECT divides a collection's events. */
 export class Partitions {
     /**
      * @param {string} pattern The subject filter with `{partition}` in the partition's place.
@@ -66,6 +84,16 @@ export type Publication = {
      */
     omitsDocuments: boolean;
     partitions?: Partitions | undefined;
+    /**
+     * Whether the partitions are those of the header `Mnc-Key`.
+     */
+    hasOrderKeys?: boolean | undefined;
+    /**
+     * The filter for the present events, if `subject` may match other
+     * collections too.
+     */
+    exactSubject?: string | undefined;
+    database?: string | undefined;
 };
 import type { JsMsg } from "@nats-io/jetstream";
 import type { Api } from "./session.mjs";

@@ -48,6 +48,11 @@ export class Api {
     constructor(connection: NatsConnection, stream: string, { signal, apiPrefix }: RequestOptions);
     /** Whether a missing stream is worth waiting for, because it has existed. */
     isStreamKnown: boolean;
+    /**
+     * Whether to read from any server, which may be behind, and let the consumer expire. That costs a
+     * cluster two entries in its Raft log; reading from the leader costs about nine.
+     */
+    isGlancing: boolean;
     outage: Outage;
     connection: NatsConnection;
     stream: string;

@@ -28,7 +28,7 @@ class Entry:
     max_batch: int
     """The worker's batch size, or 1 for a change that always comes alone."""
     order_key: str = ""
-    """A second key, from `order_by`; empty if there is none."""
+    """A second key, from `order_by` or the header `Mnc-Key`; empty if there is none."""
     order_error: Exception | None = None
     """What `order_by` has raised. Every attempt fails with it."""
     is_shared: bool = False

@@ -29,6 +29,8 @@ export class Attempts {
     findSuspects({ metadata }: ConsumerState): void;
     /** Return the calls that have been running for that long, the oldest first. */
     slowCalls(longerThanMs?: number): Call[];
+    /** Say whether a slow call has taken twice as long as any that has succeeded. */
+    mayHang(): boolean;
     warnIfSlow(): void;
     #private;
 }

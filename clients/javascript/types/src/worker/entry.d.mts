@@ -15,7 +15,7 @@ export class Entry {
      * @param {number} maxBatch
      */
     constructor(message: Message, change: DeliveredChange, collection: string, receivedAtMs: number, maxBatch: number);
-    /** A second key, from `orderBy`; empty if there is none. */
+    /** A second key, from `orderBy` or the header `Mnc-Key`; empty if there is none. */
     orderKey: string;
     /**
      * What `orderBy` has thrown. Every attempt fails with it.

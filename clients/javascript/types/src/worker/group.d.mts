@@ -5,7 +5,7 @@
  * @param {string} subject
  * @param {number} seq
  */
-export function firstAfter(api: Api, subject: string, seq: number): Promise<import("../delivery.mjs").Message | null>;
+export function firstAfter(api: Api, subject: string, seq: number): Promise<Message | null>;
 /** A worker's consumers, and what was last read about its stream and its collections. */
 export class Group {
     /**
@@ -15,7 +15,7 @@ export class Group {
      * @param {AbortSignal} stopping Ends the group's requests and pauses.
      */
     constructor(connection: NatsConnection, stream: string, options: Options, stopping: AbortSignal);
-    /** Known after `findStream`, and always read before `publications`. */
+    /** Known after `findStream`. */
     streamState: StreamState;
     /** An unpartitioned worker has one partition, whose pattern lists its filters with spaces. */
     partitions: Partitions;
@@ -53,6 +53,27 @@ export class Group {
     filters(partition?: number | string): string[];
     /** @param {string} collection */
     publicationOf(collection: string): Promise<Publication | null | undefined>;
+    /**
+     * Say whether the filter of a single collection has matched another one's change.
+     *
+     * @param {DeliveredChange} change
+     */
+    isForeign(change: DeliveredChange): boolean;
+    /**
+     * Say whether only order keys keep the changes of an event's collection in order.
+     *
+     * @param {Message} event
+     */
+    expectsKey({ subject }: Message): boolean;
+    /**
+     * Return how far an idle consumer has got, and the last event that it must have delivered.
+     *
+     * A marker can be older than the stream's state, so only the marker applies if there is one.
+     */
+    ends(): {
+        endSeq: number;
+        eventSeq: number;
+    };
     /** Throw if the stream is missing, unless the worker is to wait for it. */
     findStream(): Promise<void>;
     /** Wait for the collection, create the consumers that don't exist, and return them all. */
@@ -63,10 +84,12 @@ export class Group {
     #private;
 }
 import { Api } from "../session.mjs";
+import type { Message } from "../delivery.mjs";
 import type { StreamState } from "../delivery.mjs";
 import { Partitions } from "../publication.mjs";
 import type { Publication } from "../publication.mjs";
 import type { NatsConnection } from "../session.mjs";
 import { Consumer } from "./consumer.mjs";
+import type { DeliveredChange } from "../change.mjs";
 import type { ConsumerState } from "./consumer.mjs";
 import type { Options } from "./options.mjs";

@@ -1,11 +1,15 @@
-/** @import { Entry } from "./entry.mjs" */
-/** @import { Options } from "./options.mjs" */
-/**
- * Call `orderBy` for a document's change.
- *
- * @param {Entry} entry
- * @param {Options} options
- */
-export function setOrderKey(entry: Entry, { orderBy, acceptUnreadable }: Options): void;
+/** The order of one replica. */
+export class Ordering {
+    /** @param {Options} options */
+    constructor(options: Options);
+    /**
+     * Order a document's change. If its key is unknown, only a barrier is safe.
+     *
+     * @param {Entry} entry
+     * @param {boolean} expectsKey
+     */
+    setKey(entry: Entry, expectsKey: boolean): void;
+    #private;
+}
 import type { Entry } from "./entry.mjs";
 import type { Options } from "./options.mjs";

@@ -7,6 +7,7 @@ export class Partition {
      * @param {Progress} progress
      */
     constructor(replica: Replica, number: number, state: ConsumerState, progress: Progress);
+    consumer: import("./consumer.mjs").Consumer;
     state: ConsumerState;
     progress: Progress;
     window: Window;

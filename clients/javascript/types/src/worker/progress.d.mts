@@ -13,6 +13,8 @@ export class Progress {
     /** @type {Doubt[]} */
     doubts: Doubt[];
     backlog: number;
+    /** When the latest message that was delivered here was stored; 0 if there is none. */
+    get lastStoredNs(): bigint;
     /**
      * Return the note for the next replica, which finds unresolved doubts again.
      *

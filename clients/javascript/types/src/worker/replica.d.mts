@@ -15,10 +15,14 @@ export class Replica {
     stopping: AbortSignal;
     /** @type {LossWatch} */
     losses: LossWatch;
+    /** @type {Sharing} */
+    sharing: Sharing;
+    longestSuccessMs: number;
     options: Options;
     state: WorkerState;
     group: Group;
     policy: Policy;
+    ordering: Ordering;
     /** @param {AbortSignal} [signal] */
     run(signal?: AbortSignal): Promise<void>;
     /**
@@ -49,8 +53,10 @@ import { Partition } from "./partition.mjs";
 import { Scheduler } from "./scheduler.mjs";
 import { Report } from "./report.mjs";
 import { LossWatch } from "./losses.mjs";
+import { Sharing } from "./sharing.mjs";
 import type { Options } from "./options.mjs";
 import type { WorkerState } from "./state.mjs";
 import { Group } from "./group.mjs";
 import { Policy } from "./policy.mjs";
+import { Ordering } from "./ordering.mjs";
 import type { NatsConnection } from "../session.mjs";

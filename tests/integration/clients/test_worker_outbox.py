@@ -1,0 +1,265 @@
+"""An outbox's messages arrive as they were written, and in each key's order across replicas."""
+
+import json
+import sys
+import threading
+from collections import defaultdict
+from contextlib import contextmanager
+from datetime import UTC, datetime
+from itertools import count
+from zlib import crc32
+
+import pytest
+from bson import Decimal128
+from tests.conformance.services import TIMEOUT_S, Services, serve, start_stream, unlinked
+from tests.support.jetstream import publish_message
+from tests.support.nats_cluster import NatsCluster
+from tests.support.released import released_checkout
+from tests.support.soak import seeds
+from tests.support.waiting import wait_until
+
+__all__ = ["serve", "start_stream", "unlinked"]
+
+_OUTBOX = {"MONGO_WATCH_OPERATIONS": "insert", "NATS_PAYLOAD": "field:body"}
+_WITHOUT_KEYS = "6ead7c98"
+
+
+def _subject(partitions):
+    return {"NATS_SUBJECT": f"{{stream}}.{{collection}}.{{partition:{partitions}:key}}"}
+
+
+@contextmanager
+def _sending(outbox, **fields):
+    """Keep sending messages in threes, of which the first is slow. Yields their growing list."""
+    sent, stop = [], threading.Event()
+
+    def send():
+        for turn in count():
+            order = turn % 24
+            body = {"order": str(order), **fields}
+            first = {"takesMs": 40, "failures": int(turn % 9 == 0)} | body
+            messages = zip((order, float(order), order), (first, body, body), strict=True)
+            result = outbox.insert_many({"key": {"order": key}, "body": it} for key, it in messages)
+            sent.extend(result.inserted_ids)
+            if stop.wait(0.25):
+                return
+
+    thread = threading.Thread(target=send)
+    thread.start()
+    try:
+        yield sent
+    finally:
+        stop.set()
+        thread.join()
+
+
+def _assert_complete_and_in_order(service, sent):
+    """Allow repetitions, but no call before its key's earlier messages were handled."""
+    service.wait(lambda it: len(it.handled()) == len(sent), "all messages")
+    unhandled = defaultdict(set)
+    for step in (steps := service.steps()):
+        unhandled[step["document"]["order"]].add(step["sequence"])
+    for step in steps:
+        own = unhandled[step["document"]["order"]]
+        assert all(it >= step["sequence"] for it in own), (step, service.log)
+        if step["step"] == "handled":
+            own.discard(step["sequence"])
+
+
+def _wait_at_work(service, *replicas):
+    before, pids = len(service.steps("handled")), {it.pid for it in replicas}
+    service.wait(
+        lambda it: pids <= {it["pid"] for it in it.steps("handled")[before:]}, "each share"
+    )
+
+
+@pytest.mark.timeout(400)
+@pytest.mark.parametrize("seed", seeds(1, soak=10))
+def test_keys_stay_in_order_while_replicas_in_all_languages_are_added_killed_and_removed(
+    seed, start_own_nats, deploy, serve, worker_programs
+):
+    cluster = NatsCluster(start_own_nats)
+    settings = {"NATS_STREAM_NAME": "cs", "NATS_STREAM_REPLICAS": "3", **_OUTBOX, **_subject(6)}
+    deployment = deploy(nats_server=cluster, collections=["users"], make_stream=False, **settings)
+    deployment.start_ready()
+    options = {"concurrency": 4, "batchSize": 5 * (seed % 2), "ackWaitMs": 10_000}
+    service = serve(cluster.server("n1"), replicas=0, **options)[0]
+    programs = [*worker_programs.values()]
+
+    def add(number):
+        url = cluster.server(f"n{number % 3 + 1}").url
+        return service.add_replica(programs[(seed + number) % len(programs)], url=url)
+
+    with _sending(deployment.db.users) as sent:
+        _wait_at_work(service, first := add(0))
+        _wait_at_work(service, first, second := add(1), third := add(2))
+        first.kill()
+        _wait_at_work(service, second, third, fourth := add(3))
+        for leaving in (second, third):
+            leaving.terminate()
+            assert leaving.wait(TIMEOUT_S) == 0, service.log
+            _wait_at_work(service, fourth)
+    _assert_complete_and_in_order(service, sent)
+    assert "missed" not in service.log
+
+
+def test_an_added_replica_gets_long_jobs_that_are_already_in_anothers_window(start_stream, serve):
+    """Each partition always has a call that is older than five seconds, and no message follows."""
+    stream = start_stream(**_OUTBOX, **_subject(2))
+    services, keys = serve(stream.nats, concurrency=16, ackWaitMs=10_000), range(8)
+    for job in range(14):  # the keys 0 to 3 share one partition, and 4 to 7 the other
+        durations = {key: 9000 if job else 2250 * (key % 4 + 1) for key in keys}
+        bodies = {key: {"order": key, "job": job, "takesMs": it} for key, it in durations.items()}
+        stream.users.insert_many({"key": key, "body": it} for key, it in bodies.items())
+    services.wait(lambda it: len(it.handled()) >= 6, "jobs of all ages")
+    for each, added in zip(services, services.add_replicas(), strict=True):
+        each.wait(lambda it, pid=added.pid: len(it.steps("began", pid=pid)) >= 4, "a partition")
+        for key in keys:
+            own = [it["document"]["job"] for it in each.steps() if it["document"]["order"] == key]
+            assert own == [it // 2 for it in range(len(own))], each.name  # began and handled, once
+
+
+def test_a_third_replica_gets_one_of_four_partitions(start_stream, serve):
+    """The others have two each, which is no more than their share, rounded up."""
+    stream = start_stream(**_OUTBOX, **_subject(4))
+    services = serve(stream.nats, replicas=2, concurrency=4)
+
+    def has_two_each(service):
+        steps = service.steps("handled")
+        owners = {
+            crc32(f"d:(order={it['document']['order']})".encode()) % 4: it["pid"] for it in steps
+        }
+        return sorted(owners.values()) == sorted(2 * [*service.replicas])
+
+    with _sending(stream.users) as sent:
+        services.wait(has_two_each, "an even split")
+        for each, added in zip(services, services.add_replicas(), strict=True):
+            Services([each]).reach("handled", pid=added.pid)
+    for each in services:
+        _assert_complete_and_in_order(each, sent)
+
+
+@pytest.mark.timeout(400)
+def test_a_running_outbox_gets_partitions_and_then_another_number_of_them(
+    start_stream, serve, worker_programs
+):
+    stream = start_stream(**_OUTBOX, NATS_SUBJECT="{stream}.{collection}.all")
+    service = serve(stream.nats, replicas=0, user="admin", concurrency=8)[0]
+    release, programs = released_checkout(_WITHOUT_KEYS), [*worker_programs.values()]
+    old = ["env", f"PYTHONPATH={release}/clients/python", sys.executable]
+    old.append(release / "tests/conformance/worker.py")
+
+    def run(*commands, **options):
+        replicas, total = [service.add_replica(it, **options) for it in commands], len(sent) + 6
+        service.wait(
+            lambda it: {*map(str, sent[:total])} <= _keys(it) and len(sent) >= total, "work"
+        )
+        service.wait(lambda it: it.log.count("phase: running") == len(it.replicas), "the starts")
+        for each in replicas:
+            each.terminate()
+        assert {it.wait(TIMEOUT_S) for it in replicas} == {0}, service.log
+
+    def change_subject(partitions):
+        stream.connector.wait_for_more(6)  # a backlog with the old subjects
+        assert stream.connector.terminate() == 0
+        stream.connector = stream.deployment.start_ready(**_subject(partitions))
+        stream.connector.wait_for_more(6)
+
+    def repartition():
+        result = stream.deployment.run("workers", "repartition", service.name, "-y")
+        return result.stdout if result.returncode == 0 else result.stderr
+
+    with _sending(stream.users) as sent:
+        run(old, orders=True)
+        change_subject(4)
+        assert "client 1.4 or newer" in repartition()
+        run(old, orders=True)
+        run(programs[-1], orders=True)
+        assert "first deploy them without that option" in repartition()
+        run(programs[1 % len(programs)])
+        assert "in 4 partitions" in repartition()
+        run(*programs)
+        change_subject(3)
+        assert "in 1 partition" in repartition()
+        run(programs[0])
+        assert "in 3 partitions" in repartition()
+    service.add_replica()
+    _assert_complete_and_in_order(service, sent)
+    assert service.log.count("only one replica") == 3
+    serve(stream.nats, name=service.name, orders=True).expect_exit(1, "without that .* set-collec")
+
+
+def _keys(service):
+    return {it["key"] for it in service.steps("handled")}
+
+
+def test_messages_from_before_the_partitions_stay_in_order_without_order_by(start_stream, serve):
+    """Their subjects look right, but are partitioned by document, and they have no key."""
+    stream = start_stream(**_OUTBOX, NATS_SUBJECT="{stream}.{collection}.{partition:4}")
+    stream.insert([1], key=7, body={"order": "7", "takesMs": 500})
+    stream.insert([2], key=7, body={"order": "7", "takesMs": 200})
+    assert stream.connector.terminate() == 0
+    stream.connector = stream.deployment.start_ready(**_subject(4))
+    stream.insert([3], key=7, body={"order": "7"})
+    for each in serve(stream.nats, concurrency=4):
+        _assert_complete_and_in_order(each, [1, 2, 3])
+
+
+_ENVELOPE = {"op": "c", "source": {"connector": "mongodb"}, "after": '{"_id": 1}', "before": "{}"}
+_BODIES = [
+    *(_ENVELOPE, {"op": "create", "source": "shop", "after": {"order": 7}}),
+    {"_id": {"_data": "82"}, "operationType": "delete", "fullDocument": {"_id": 1}},
+    *({"text": "x" * 1_100_000}, '{"_id": is no JSON', "[" * 100_000, "<order/>", "y" * 1_100_000),
+]
+_KEYS = [7, Decimal128("7.0"), {"a": [1]}, "k" * 2000, None, 1.5, "é", "large"]
+
+
+def test_any_body_arrives_unchanged_and_keeps_its_partition_when_it_is_sent_again(
+    start_stream, serve
+):
+    """Each handler reports its change after storing and restoring it."""
+    stream = start_stream(**_OUTBOX, **_subject(8))
+    began_at, total = datetime.now(UTC), len(_BODIES)
+    for number, (key, body) in enumerate(zip(_KEYS, _BODIES, strict=True)):
+        stream.insert([number], key=key, body=body)
+    for each in serve(stream.nats, concurrency=4, stores=True).expect(range(total)).stop():
+        steps = sorted(each.steps("handled"), key=lambda it: it["key"])
+        assert [it["document"] or it["payload"] for it in steps] == _BODIES, each.name
+        assert all(it["previous_document"] is None for it in steps), each.name
+
+    def run(*command):
+        result = stream.deployment.run(*command)
+        assert result.returncode == 0, result.stderr
+        return result.stdout
+
+    run("snapshot", "users", "--where", '{"_id": {"$gte": 0}}', "--wait")
+    run("rewind", "users", "--to", f"{began_at:%FT%TZ}")
+    wait_until(lambda: stream.connector.counted("events_published") > 3 * total, what="the replay")
+    places = [(it.subject, it.headers["Mnc-Key"]) for it in stream.events()]
+    assert places == places[:total] * 3
+    assert places[0] == places[1]
+    labels = ["content-type" in it.headers for it in stream.events()[:total]]
+    assert labels == [True] * 4 + [False] * 3 + [True]  # a reference is JSON
+    lines = run("preview", "users", "--ago", "10m", "--json", "--count", str(total)).splitlines()
+    assert [json.loads(it)["subject"] for it in lines] == [it for it, _ in places[:total]]
+
+
+def test_a_message_that_cannot_be_decoded_fails_like_any_change(unlinked, serve):
+    """The last message is a body from before the header Mnc-Format, and resembles an envelope."""
+    malformed = [
+        {"operationType": ["insert"], "ns": 1},
+        {"operationType": "insert", "documentKey": 1, "ns": {"coll": None}},
+        {"operationType": "insert", "documentKey": {"_id": {"$numberLong": [{}]}}},
+    ]
+    for payload in [*(json.dumps(it).encode() for it in malformed), b"[" * 100_000, b"\xff"]:
+        publish_message(unlinked.nats.url, "cs.users.insert.x", payload)
+    headers = {"ce-type": "mongodb.insert", "ce-source": "/shop/users", "Mnc-Id": "body"}
+    publish_message(unlinked.nats.url, "cs.users.a", json.dumps(_BODIES[1]).encode(), headers)
+    for each in serve(unlinked.nats, maxAttempts=1, skips=True).expect(["body"]).stop():
+        assert len(each.steps("skipped")) == 5, each.name
+        assert each.steps("handled", document=_BODIES[1]), each.name
+
+
+def test_a_worker_warns_if_order_by_never_finds_a_key(unlinked, serve):
+    unlinked.publish(*({"_id": it, "order": ""} for it in range(5)))
+    serve(unlinked.nats, orders=True, concurrency=4).reach_log("has found no key")
