@@ -8,7 +8,7 @@ _PACKAGE = Path(__file__).parents[2] / "src" / "mnc"
 _DOCUMENTED = {
     *("client_session", "collection", "database", "errors", "monitoring", "read_concern"),
     *("read_preferences", "server_description", "topology_description", "uri_parser"),
-    "write_concern",
+    *("change_stream", "write_concern"),
 }
 """The public modules of pymongo that mnc imports."""
 

@@ -12,7 +12,7 @@ from typing import Final
 
 from mnc.config import CollectionSettings, Settings, load_settings
 from mnc.config.credentials import mongo_database
-from mnc.config.load import CONFIG, read_file
+from mnc.config.load import CONFIG, placeholders_in_file, read_file
 from mnc.embedded.demo import SAMPLES
 
 DATABASE: Final = "mnc"
@@ -44,7 +44,8 @@ class UpSettings:
         source = {CONFIG: str(file or "")}
         written = read_file(os.environ | source)
         self._of_file = {it: _without_sizes(written[it]) for it in written.keys() & _OF_FILE}
-        self.database = database or _database_in(written)
+        named_database = database or _database_in(written)
+        self.database = named_database or DATABASE
         if not collections and "mongo_watch_collections" not in written:
             collections = tuple(SAMPLES)
         self._environ = {
@@ -64,6 +65,21 @@ class UpSettings:
             *sorted(written.keys() - _OF_FILE),
         ]
         """The variables and the file's keys that have no effect."""
+        used = {it for it in self._of_file if not self._environ.get(it.upper())}
+        if not database:
+            used.add("mongo_database" if named_database else "mongo_uri")
+        self.warnings = [
+            f"{key} in {file}: {problem}"
+            for key, problems in placeholders_in_file(os.environ | source).items()
+            for problem in problems
+            if key in used
+        ]
+        """What the file leaves to production's variables, although it matters here too."""
+        if file and not named_database:
+            self.warnings.append(
+                f"{file} names no database, so the default database is {DATABASE}; "
+                "set mongo_database in that file, or pass --database"
+            )
 
     def load(
         self, mongo_uri: str = "mongodb://127.0.0.1", nats_url: str = "", http_port: int = 0
@@ -77,8 +93,8 @@ def _database_in(written: Mapping[str, object]) -> str:
     if database := written.get("mongo_database"):
         return str(database)
     with suppress(ValueError):
-        return mongo_database(str(written.get("mongo_uri", ""))) or DATABASE
-    return DATABASE
+        return mongo_database(str(written.get("mongo_uri", "")))
+    return ""
 
 
 def _without_sizes(value: object) -> object:

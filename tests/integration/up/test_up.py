@@ -155,8 +155,10 @@ def test_up_upgrades_a_data_folder_from_mongodb_6(tmp_path):
 def test_up_validates_collection_settings_and_reports_the_settings_it_ignores(tmp_path):
     """An invalid NATS_SUBJECT is rejected, and NATS_NOTICES is reported as ignored."""
     settings = {"NATS_SUBJECT": "users", "NATS_NOTICES": "true"}
-    refused = run_mnc(*_command(tmp_path / "data"), env=_ENVIRON | settings)
-    assert "up ignores NATS_NOTICES;" in refused.stderr
+    (file := tmp_path / "mnc.toml").write_text('mongo_uri = "${SHOP_URI}"')
+    refused = run_mnc(*_command(tmp_path / "data", "--config", str(file)), env=_ENVIRON | settings)
+    assert "the variable SHOP_URI is not set" in refused.stderr
+    assert "up ignores NATS_NOTICES, mongo_uri;" in refused.stderr
     assert refused.returncode == 2
     assert "NATS_SUBJECT: " in refused.stderr
 

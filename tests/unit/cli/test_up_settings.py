@@ -39,3 +39,23 @@ def test_the_files_names_apply_but_not_its_servers(chosen):
 
 def test_options_take_precedence_over_the_file(chosen):
     assert chosen("test", ["carts"]).load().mongo_watch_collections == ("test.carts",)
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        (_FILE, []),
+        ("", ["--database"]),
+        ('mongo_uri = "${UNSET}"', ["UNSET is not set", "--database"]),
+        ('mongo_uri = "mongodb://db.invalid/${UNSET}"', ["UNSET is not set", "--database"]),
+        ('mongo_uri = "${UNSET}"\nmongo_database = "shop"', []),
+        ('mongo_database = "${UNSET}"', ["UNSET is not set"]),
+        ('mongo_mask_key = "${UNSET}"' + _FILE, ["UNSET is not set"]),
+        (_FILE + 'nats_kv_bucket = "${UNSET}"', ["UNSET is not set"]),
+    ],
+)
+def test_an_unset_variable_is_named_if_it_matters_on_the_embedded_servers(tmp_path, text, expected):
+    (file := tmp_path / "mnc.toml").write_text(text)
+    chosen = UpSettings(file=file, database=None, collections=(), defaults={})
+    for warning, ending in zip(chosen.warnings, expected, strict=True):
+        assert warning.endswith(ending)
