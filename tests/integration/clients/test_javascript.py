@@ -1,14 +1,18 @@
 """Features specific to the JavaScript client: TypeScript types, BSON types and abort signals."""
 
 import json
+import os
 import re
 import shutil
+import sys
 from pathlib import Path
 
 import pytest
 from tests.conformance.services import unlinked
 from tests.support.consumers import require_current_node, run_tool
 from tests.support.released import LAST_RELEASE, VERSION_0_1, VERSION_0_2, released_checkout
+
+from mnc.embedded.programs import install
 
 __all__ = ["unlinked"]
 
@@ -85,6 +89,28 @@ def test_jest_loads_the_client_by_default_and_through_babel(project):
     config = {"transform": {r"\.m?js$": ["babel-jest", {"plugins": [_BABEL]}]}}
     options = ("--runInBand", "--cacheDirectory=cache", "--config", json.dumps(config))
     run_tool("npx", "--no", "--", "jest", *options, cwd=project)
+
+
+_WITH_FIXTURE = """
+test("both servers answer, and the orders have pre-images", async () => {
+  await (await require("@nats-io/transport-node").connect({ servers: urls.NATS })).close();
+  const client = new (require("mongodb").MongoClient)(urls.MongoDB);
+  const options = await client.db().collection("orders").options().finally(() => client.close());
+  expect(options.changeStreamPreAndPostImages.enabled).toBe(true);
+}, 60_000);
+"""
+
+
+def test_the_manuals_jest_fixture_starts_and_stops_mnc(project, tmp_path, monkeypatch):
+    install()
+    monkeypatch.setenv("PATH", str(Path(sys.executable).parent), prepend=os.pathsep)
+    page = (_ROOT / "docs" / "recipes.md").read_text()
+    toml, fixture = (page.split(f"```{it}\n")[1].partition("```")[0] for it in ("toml", "js"))
+    (tmp_path / "mnc.toml").write_text(toml)
+    (tmp_path / "fixture.test.js").write_text(fixture + _WITH_FIXTURE)
+    (tmp_path / "node_modules").symlink_to(project / "node_modules")
+    options = ("--cacheDirectory=cache", "--config", json.dumps({"transform": {}}))
+    run_tool("npx", "--no", "--", "jest", *options, cwd=tmp_path)
 
 
 _WITHOUT_BSON = """

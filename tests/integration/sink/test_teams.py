@@ -37,7 +37,7 @@ class _Shop:
         self.mails, self.service = [], ModuleType("service")
         code = _recipes("python").replace('"cs", "orders", "tracker"', '"copies", "orders", "new"')
         exec(code, vars(self.service))  # noqa: S102
-        vars(self.service).update(send_mail=self._send_mail, statuses={})
+        vars(self.service).update(send_mail=self._send_mail, statuses=self.deployment.db.statuses)
 
     async def _send_mail(self, to, **_):
         self.mails.append(to)
@@ -117,7 +117,7 @@ async def _add_teams(shop):
 
     def backfill():
         shop.run(_variables("copies"), *_recipes("sh").split()[1:])
-        shop.sell(new=lambda _: [*service.statuses.values()] == ["paid"] * shop.orders)
+        shop.sell(new=lambda _: service.statuses.count_documents({"status": "paid"}) == shop.orders)
 
     async with await nats.connect(shop.deployment.nats_url) as client, asyncio.TaskGroup() as tasks:
         await start(service.run_mailer)

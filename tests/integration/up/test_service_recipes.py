@@ -9,16 +9,17 @@ from pathlib import Path
 from types import ModuleType
 
 import nats
-from mnc_client import WorkerState
+import pytest
+from mnc_client import WorkerState, make_change
 from pymongo import MongoClient
 from tests.support.asyncio_loop import run_asyncio
 from tests.support.forked import run_mnc
 from tests.support.waiting import wait_until
 
 from mnc.embedded.programs import install
-from mnc.embedded.servers import free_port
 
 _PAGE = (Path(__file__).parents[3] / "docs" / "recipes.md").read_text()
+_MESSY = ({"_id": "bare"}, {"_id": "odd", "status": [1, {}]}, {"_id": "guest", "status": "paid"})
 
 
 def _code(language):
@@ -29,21 +30,64 @@ async def _until(condition, what):
     await asyncio.to_thread(wait_until, condition, timeout_s=90, what=what)
 
 
-def test_a_service_mails_once_retries_what_failed_and_is_backfilled(tmp_path, monkeypatch):
+def _service(**names):
+    service = ModuleType("service")
+    exec(_code("python"), vars(service))  # noqa: S102
+    vars(service).update(names)
+    return service
+
+
+@pytest.fixture
+def store(mongod, tmp_path):
+    with MongoClient(mongod.uri) as client:
+        yield client[tmp_path.name]
+        client.drop_database(tmp_path.name)
+
+
+def test_each_worker_retries_its_own_changes_past_one_that_still_fails(store):
+    """One change and its error exceed the size of a document, and the mailer stores each twice."""
+    large = {"_id": 1, "email": "large", "text": "x" * 6_500_000}
+    changes = [
+        make_change("insert", {"_id": 0}),
+        make_change("update", large, previous_document=large, updated_fields=large),
+        make_change("insert", {"_id": 2, "email": "small"}),
+    ]
+    services = [_service(failed=store.failed, WORKER=it) for it in ("mailer", "billing")]
+    for sequence, change in enumerate(changes):
+        change.sequence = sequence
+        for service in (*services, services[0]):
+            service.store(change, ValueError(change.payload))
+    handled = []
+
+    async def handle(change):
+        handled.append(change.document["email"])
+
+    for service in services:
+        assert run_asyncio(service.retry_failed(handle)) == 1
+    assert handled == ["large", "small"] * 2
+    assert [it["error"] for it in store.failed.find()] == ["KeyError('email')"] * 2
+    assert store.failed.files.count_documents({}) == 2
+
+
+def test_a_service_mails_once_retries_what_failed_and_is_backfilled(tmp_path, monkeypatch, caplog):
+    """Some orders lack their status or their address, and one status is an array."""
     install()
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("PATH", str(Path(sys.executable).parent), prepend=os.pathsep)
     (config := tmp_path / "mnc.toml").write_text(_code("toml") + "mongo_query = '{\"gone\": null}'")
-    ports = {it: str(free_port()) for it in ("27018", "4223", "3001")}
-    service = ModuleType("service")
-    exec(re.sub("|".join(ports), lambda it: ports[it[0]], _code("python")), vars(service))  # noqa: S102
+    service = _service()
     with service.local_mnc() as (mongo_uri, nats_url), MongoClient(mongo_uri) as client:
+        assert client.shop.orders.options() == {"changeStreamPreAndPostImages": {"enabled": True}}
         environ = {"MNC_CONFIG": str(config), "MONGO_URI": mongo_uri, "NATS_SERVER_URL": nats_url}
         run_asyncio(_play(service, client.shop, nats_url, partial(run_mnc, env=environ)))
+    assert sorted(it for it in caplog.messages if it.startswith("no receipt")) == [
+        "no receipt for ann: the pre- or post-image is missing",
+        "no receipt for guest: the address is missing",
+    ]
 
 
 async def _play(service, shop, nats_url, run):
-    sent, refused, stop = {}, {"bob"}, asyncio.Event()
+    sent, refused, stop, store = {}, {"bob"}, asyncio.Event(), shop.client.service
 
     async def send_mail(to, *, idempotency_key):
         if to in refused:
@@ -55,27 +99,37 @@ async def _play(service, shop, nats_url, run):
         tasks.create_task(worker(client.jetstream(), stop=stop, state=state, **options))
         await _until(lambda: state.is_ready, "the worker")
 
-    vars(service).update(send_mail=send_mail, failed=shop.failed, statuses={})
-    shop.create_collection("orders", changeStreamPreAndPostImages={"enabled": True})
+    def statuses(collection):
+        return {it["_id"]: it.get("status") for it in collection.find()}
+
+    def is_in_sync():
+        return statuses(store.statuses) == statuses(shop.orders)
+
+    vars(service).update(send_mail=send_mail, failed=store.failed, statuses=store.statuses)
     async with await nats.connect(nats_url) as client, asyncio.TaskGroup() as tasks:
         await start(service.run_mailer, retry_delay_s=0.001, **service.GIVING_UP)
         shop.orders.insert_many({"_id": it, "email": it, "status": "new"} for it in ("ann", "bob"))
         with shop.client.start_session() as session, session.start_transaction():
             for fields in ({"note": 1}, {"status": "paid"}, {"note": 2}):
                 shop.orders.update_many({}, {"$set": fields}, session=session)
-        await _until(shop.failed.find_one, "the stored change")
+        shop.orders.insert_many(_MESSY)
+        await _until(store.failed.find_one, "the stored change")
 
+        store.statuses.insert_one({"_id": "deleted long ago"})
         await start(service.run_tracker)
         assert (await asyncio.to_thread(run, *_code("sh").split()[1:])).returncode == 0
-        await _until(lambda: service.statuses == {"ann": "paid", "bob": "paid"}, "the backfill")
+        await _until(is_in_sync, "the backfill")
         for gone in (True, None):
             shop.orders.update_one({"_id": "ann"}, {"$set": {"gone": gone}})
-        shop.orders.insert_one({"email": "last", "status": "paid"})
-        await _until(lambda: "last" in sent.values(), "the last mail")
+        shop.orders.delete_one({"_id": "bare"})
+        shop.orders.insert_one({"_id": "last", "email": "last", "status": "paid"})
+        await _until(lambda: "last" in sent.values() and is_in_sync(), "the last order")
+        shop.orders.drop()
+        await _until(is_in_sync, "the drop")
         stop.set()
 
-    (change_id,) = shop.failed.distinct("_id")
+    (change_id,) = store.failed.distinct("_id.change")
     refused.clear()
-    await service.retry_failed(service.mail_receipt)
+    assert await service.retry_failed(service.mail_receipt) == 0
     assert [*sent.values()] == ["ann", "last", "bob"]
-    assert (sent[change_id], shop.failed.find_one()) == ("bob", None)
+    assert sent[change_id] == "bob"
