@@ -332,6 +332,45 @@ def test_the_manuals_commands_for_reporting_monitoring_and_nightly_verification_
             assert world.sink(*arguments).exit_code() == 0
 
 
+@pytest.mark.short_timers("requests")
+def test_the_manuals_sql_shows_arrays_as_rows_and_keeps_deleted_documents(make_world):
+    """Both recipes follow an update, a delete, a snapshot and a drop, whatever `items` holds."""
+    world = make_world(collections=["orders"], NATS_PAYLOAD="event")
+    orders = world.deployment.db["orders"]
+    mixed = [{"sku": "a", "price": Decimal128("1.5")}, {"sku": "b", "price": "free"}, 7, None, []]
+    values = (mixed, [{"sku": "c"}], [], None, "a\0b", {"sku": "lone"})
+    orders.insert_many([*({"_id": key, "items": it} for key, it in enumerate(values)), {"_id": 6}])
+    world.deployment.start_ready()
+    sink = world.sink("orders")
+    sink.wait_for("the table is complete")
+    world.query(world.views("orders"), as_tenant=True)
+    for heading in ("Arrays as rows", "Keep deleted documents"):
+        world.query(*_blocks("postgres.md", heading), as_tenant=True)
+
+    def expect(items, *, deleted):
+        world.wait_for_rows("select id::int from orders_deleted order by 1", [*zip(deleted)])
+        world.wait_for_rows("table order_items order by 1, 2", items)
+
+    unfit = [(0, number, None, None) for number in (3, 4, 5)]
+    expect([(0, 1, "a", 1.5), (0, 2, "b", None), *unfit, (1, 1, "c", None)], deleted=[])
+    orders.update_one({"_id": 0}, {"$set": {"items": [{"sku": "d", "price": 2}]}})
+    expect([(0, 1, "d", 2), (1, 1, "c", None)], deleted=[])
+    orders.delete_many({"_id": {"$in": [1, 2]}})
+    expect([(0, 1, "d", 2)], deleted=[1, 2])
+
+    orders.insert_one({"_id": 2})
+    world.query("insert into orders (id, seq, document) values ('7', 1, '{}')")  # a lost delete
+    assert world.deployment.run("snapshot", "orders", "--wait").returncode == 0
+    expect([(0, 1, "d", 2)], deleted=[1, 7])
+    orders.drop()
+    expect([], deleted=range(8))
+    kept = dict(
+        world.query("select id, coalesce(original, document::text)::json from orders_deleted")
+    )
+    assert (kept["0"]["items"], kept["4"]["items"]) == ([{"sku": "d", "price": 2}], "a\0b")
+    assert "set aside" not in sink.said
+
+
 def _interrupt(users, postgres, kill):
     """Kill a process while changes are being applied, and write more right afterwards."""
 
