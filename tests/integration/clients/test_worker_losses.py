@@ -2,6 +2,7 @@
 
 import shutil
 from functools import partial
+from itertools import count
 
 import pytest
 from tests.conformance.services import serve, start_stream
@@ -110,6 +111,21 @@ def test_replicas_stuck_on_failing_changes_report_the_purge_of_their_backlog(sta
     _purge(stream)
     stream.insert(range(200, 210))
     services.reach_log(_MISSED).expect(range(200, 210))
+
+
+def test_a_worker_reports_changes_that_expire_while_its_backlog_grows(
+    start_stream, serve, tmp_path
+):
+    """The marker of an idle collection stays the stream's first message."""
+    stream, sizes = start_stream(NATS_STREAM_MAX_AGE="5s"), count(1)
+    services = serve(stream.nats, ackWaitMs=600_000).pull(stream)
+    stream.insert([1], gate=str(tmp_path / "never"))
+
+    def has_reported(service):
+        stream.users.insert_many({} for _ in range(next(sizes) // 10 + 1))
+        return "may have missed changes" in service.log
+
+    services.reach("began").wait(has_reported, "the report")
 
 
 def test_a_worker_reports_that_the_stream_lost_acknowledged_messages(start_stream, serve, tmp_path):

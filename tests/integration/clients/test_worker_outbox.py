@@ -119,6 +119,19 @@ def test_an_added_replica_gets_long_jobs_that_are_already_in_anothers_window(sta
             assert own == [it // 2 for it in range(len(own))], each.name  # began and handled, once
 
 
+def test_a_partition_with_a_hanging_call_stays_so_that_its_other_keys_continue(
+    start_stream, serve, tmp_path
+):
+    stream, keys = start_stream(**_OUTBOX, **_subject(2)), (0, 4)
+    stream.users.insert_many({"key": it, "body": {"gate": str(tmp_path / "never")}} for it in keys)
+    services = serve(stream.nats, concurrency=4).reach_log("(?s)(has been running.*){2}")
+    services.add_replicas()
+    services.pull(stream, 2)
+    body = {"takesMs": 200}  # together longer than the time between two looks at the share
+    stream.users.insert_many({"_id": it, "key": keys[it % 2] + 1, "body": body} for it in range(30))
+    services.expect(range(30))
+
+
 def test_a_third_replica_gets_one_of_four_partitions(start_stream, serve):
     """The others have two each, which is no more than their share, rounded up."""
     stream = start_stream(**_OUTBOX, **_subject(4))
