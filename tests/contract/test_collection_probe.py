@@ -32,10 +32,16 @@ def _insert(without=None, **fields):
     return lambda cars: cars.insert_many(dict(car) for _ in range(30))
 
 
+def _hiding(fields):
+    return {"mongo_exclude_fields": fields}
+
+
 def _images(*, enabled):
     option = {"changeStreamPreAndPostImages": {"enabled": enabled}}
     return lambda cars: cars.database.command("collMod", cars.name, **option)
 
+
+_RENAME_TWO = _update(rename={"ssn": "a", "kind": "b"})
 
 # The settings, what happens to 30 cars, and a part of the report. A probe follows each step. A step
 # that is the name of an operation stands for a published event.
@@ -56,6 +62,17 @@ _BROKEN = {
     "hidden, moved": (_HIDDEN, [_rename("ssn", "owner.ssn")], "now have owner.ssn"),
     "hidden, written twice": (_HIDDEN, [_insert(tax="1"), _insert("ssn", tax="1")], "have tax"),
     "hidden, young": ({"mongo_exclude_fields": "a"}, [_insert(a=1), _rename("a", "b")], "have b"),
+    "hidden, one of two new names": (_hiding("ssn,kind,a"), [_RENAME_TWO], "now have b"),
+    "hidden, renamed in turn": (
+        _hiding("ssn,kind,a"),
+        [_rename("ssn", "a"), _rename("kind", "b")],
+        "now have b",
+    ),
+    "hidden, renamed beside an object": (
+        _hiding("ssn,owner,user"),
+        [_update(rename={"ssn": "b", "owner": "user"})],
+        "now have b",
+    ),
     "masked, in an array": (
         {"mongo_mask_fields": "parts.sku:redact"},
         [_rename("parts", "items")],
@@ -88,6 +105,9 @@ _CORRECT = {
     "hidden, used up": (_HIDDEN, [_insert("ssn", usedAt=datetime.now(UTC))]),
     "hidden, retyped": (_HIDDEN, [_update(set={"ssn": 1})]),
     "hidden, both names": (_HIDDEN | {"mongo_mask_fields": "a:redact"}, [_rename("ssn", "a")]),
+    "hidden, two new names": (_hiding("ssn,kind,a,b"), [_RENAME_TWO, _update(set={"note": "a"})]),
+    "hidden, two merged": (_hiding("ssn,kind,a"), [_rename("ssn", "a"), _rename("kind", "a")]),
+    "hidden, one of two renamed": (_hiding("ssn,kind,a"), [_insert("ssn", a="1", note="a")]),
     "hidden, many fields": (
         {"mongo_exclude_fields": "owner.city"},
         [_insert(owner={**{f"k{it}": "a" for it in range(500)}, "city": "Rome"})],
