@@ -86,6 +86,31 @@ async def test_a_batch_whose_acknowledgement_is_lost_is_not_sent_again():
 
 
 @virtual_time
+async def test_a_lost_batch_is_noticed_if_its_acknowledgement_is_processed_after_the_interruption():
+    """NATS acknowledges a batch and loses it in a crash, before the publisher sees the answer.
+
+    A quiet collection has no further batch whose fence would reveal the loss.
+    """
+    stream = await stream_with()
+    publisher, publish = publisher_of(stream), stream.publish
+    await publisher.publish(events(1, 1))
+
+    async def publish_and_crash(batch):
+        stream_seq = await publish(batch)
+        stream.disconnect()
+        stream.forget(after=batch.expected_seq)
+        stream.connect()
+        await trio.sleep(0.1)
+        return stream_seq
+
+    stream.publish = publish_and_crash
+    await publisher.publish(events(2, 2))
+    assert stream.events == events(1, 1)
+    with pytest.raises(FenceLostError):
+        await publisher.check()
+
+
+@virtual_time
 async def test_a_batch_that_never_arrives_is_sent_again():
     """After a timeout, the publisher finds that its batch wasn't stored, and sends it again.
 

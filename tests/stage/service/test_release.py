@@ -535,6 +535,30 @@ async def test_a_pause_requested_during_the_cleanup_of_a_dropped_collection_is_n
         assert (await servers.requests.state(namespace)).is_paused
 
 
+@virtual_time
+async def test_a_marker_that_advances_during_the_cleanup_of_its_collection_is_removed_later():
+    """An owner that hasn't heard of the release yet moves the marker past the release record.
+
+    The checkpoint has to stay until a newer record covers that marker, or nothing would remove it.
+    """
+    servers = _Servers()
+    async with servers.instance() as instance:
+        await trio.sleep(1)
+        await _live_and_drop(servers)
+        while instance.lanes:  # noqa: ASYNC110 - nothing signals it
+            await trio.sleep(0.5)
+        servers.source.insert("tenant_named", 1)
+        marker = Marker(position=Position(token=servers.source.tokens("tenant_named")[-1]))
+        fence = servers.stream.marker("tenant_1").stream_seq
+        await servers.stream.publish(
+            Batch(collection="tenant_1", marker=marker, expected_seq=fence)
+        )
+        servers.source.tick(seconds=10)
+        await trio.sleep(2 * _SETTLED_S)
+    servers.expire()
+    assert servers.markers == servers.checkpoints == {"tenant_named"}
+
+
 @pytest.mark.parametrize("has_expired", [False, True])
 @pytest.mark.parametrize("recreates_after_s", [0, 4, 30])
 @virtual_time
