@@ -29,11 +29,8 @@ from mnc import __version__
 
 _ROOT = Path(__file__).parents[2]
 
-_FROM_RELEASE = ("tests", "docs", "generate", "chart", "monitoring", "clients/__main__.py")
-"""The tests, the manual whose permissions and recipes they follow, and the generators they import.
-
-The last three are where a24e598 had its generators.
-"""
+_FROM_RELEASE = ("tests", "docs", "generate")
+"""The tests, the manual whose permissions and recipes they follow, and their generators."""
 
 _TEST_FOLDERS = "tests/integration tests/faults tests/deploy tests/unit/cli"
 """The tests in the other folders call modules directly, or check the source code."""
@@ -102,12 +99,7 @@ def _copy_checkout(checkout):
 
 
 def _add_release(commit, checkout, release):
-    existing = _git("ls-tree", "--name-only", commit, *_FROM_RELEASE).decode().split()
-    _extract(commit, existing, checkout)
-    # A test expects the source archive to have every file that git lists.
-    gone = [f"/{path}\n" for path in existing if "/" not in path and not (_ROOT / path).exists()]
-    (checkout / ".git" / "info").mkdir(exist_ok=True)
-    (checkout / ".git" / "info" / "exclude").write_text("".join(gone))
+    _extract(commit, _FROM_RELEASE, checkout)
     _extract(commit, ["src", "pyproject.toml"], release)
     with (release / "src" / "mnc" / "__init__.py").open("a") as package:
         package.write(_IMPORT_GUARD)

@@ -25,8 +25,7 @@ _INSIDE = "<inside>"
 _INSIDE_NAME = re.compile(
     rf"""{_INSIDE} | sys\.modules
     | (mnc_client|mnc_postgres)[\w.]*\._[^_]\w*
-    | generate\.[\w.]+\.files | (generate\.)?monitoring\.alerts\.ALERTS
-    | chart\.__main__\.files | clients\.__main__\.written  # the generators of a24e598
+    | generate\.[\w.]+\.files | generate\.monitoring\.alerts\.ALERTS
     """,
     re.VERBOSE,
 )
