@@ -91,7 +91,7 @@ def pytest_terminal_summary(terminalreporter, config):
     """Say that markers have left tests out, because `pytest -n` doesn't count those."""
     if config.getoption("--times"):
         print_times(terminalreporter)
-    if (selected := config.option.markexpr) not in ("", "not soak"):
+    if (selected := config.option.markexpr) not in ("", "not (nightly or soak)"):
         terminalreporter.write_line(
             f'Selected by -m "{selected}". For the whole suite, run: .scripts/test --all'
         )

@@ -1,5 +1,6 @@
 # Runs what is too slow for each change: all tests on the other servers, all black-box tests of the
-# last release, the newest drivers, and the soak. A release waits for the first two.
+# last release, the tests marked `nightly`, Go's race detector, the newest drivers, and the soak.
+# A release waits for all but the last two.
 name: nightly
 
 on:
@@ -15,7 +16,7 @@ jobs:
   tests:
     name: ${{ matrix.command }}
     runs-on: ubuntu-24.04
-    timeout-minutes: 90
+    timeout-minutes: 120
     strategy:
       fail-fast: false
       matrix:
@@ -29,6 +30,8 @@ jobs:
           - .ci/test_on nats-server 2.12
           - .ci/test_on nats-server 2.14
           - .scripts/compatibility
+          - .ci/nightly_tests
+          - .ci/go_races
     steps:
       - uses: actions/checkout@v7
         with:

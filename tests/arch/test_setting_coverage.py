@@ -7,7 +7,7 @@ from mnc.config import setting_descriptions
 
 _TESTS = Path(__file__).parents[1]
 
-_NOT_RUN = ("pytest.mark.skip", "pytest.mark.xfail", "pytest.mark.soak")
+_NOT_RUN = ("pytest.mark.skip", "pytest.mark.xfail", "pytest.mark.soak", "pytest.mark.nightly")
 """A test with such a marker proves nothing in continuous integration."""
 
 

@@ -118,7 +118,7 @@ def test_an_expected_failure_must_fail_with_the_listed_error(checkout):
     assert (done.returncode, " 1 failed " in done.stdout) == (1, True), done.stdout
 
 
-@pytest.mark.soak  # it collects all tests of the release
+@pytest.mark.nightly  # it collects all tests of the release
 def test_an_expected_failure_that_matches_no_test_fails_the_run(checkout):
     """An entry of expected_failures.toml that names a nonexistent test is reported as an error.
 

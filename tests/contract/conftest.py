@@ -14,7 +14,7 @@ from tests.contract.transports import FakeTransportHarness, NatsTransportHarness
 from tests.fakes.checkpoint_collection import FakeCheckpointCollection
 from tests.support.selection import parameters_of
 from tests.support.servers import DENYING, OLD_SERVERS, login, set_parameter
-from tests.support.soak import SOAK
+from tests.support.soak import NIGHTLY
 
 from mnc.config.change_streams import CaptureOptions
 from mnc.embedded.servers import start_nats_server
@@ -129,8 +129,8 @@ async def _unchangeable(server, connect, name):
 
 
 _OLDEST, *_LATER = OLD_SERVERS
-OLD = (_OLDEST, *(pytest.param(version, marks=SOAK) for version in _LATER))
-"""The oldest server, plus the others in soak runs. tests/faults/test_old_servers.py covers all."""
+OLD = (_OLDEST, *(pytest.param(version, marks=NIGHTLY) for version in _LATER))
+"""The oldest server, plus the others each night. tests/faults/test_old_servers.py covers all."""
 
 
 @pytest.fixture(params=OLD)

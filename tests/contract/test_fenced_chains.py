@@ -13,7 +13,7 @@ from tests.contract.batches import batch_of, mark_of, numbered, numbers_of, reac
 from tests.contract.fake_server import on_fake_server_too
 from tests.support.jetstream import publish_message, read_messages
 from tests.support.publishers import publisher_of
-from tests.support.soak import SOAK
+from tests.support.soak import NIGHTLY, SOAK
 from trio_util import run_and_cancelling
 
 from mnc.errors import FenceLostError, NatsError, PartialWriteError, StreamFullError
@@ -140,7 +140,8 @@ async def test_publishing_continues_if_atomic_batches_are_disabled_on_the_stream
 
 
 @pytest.mark.parametrize(
-    ("seed", "at_once"), [(0, 8), *(pytest.param(*it, marks=SOAK) for it in ((1, 8), (2, 200)))]
+    ("seed", "at_once"),
+    [(0, 8), pytest.param(1, 8, marks=SOAK), pytest.param(2, 200, marks=NIGHTLY)],
 )
 async def test_racing_publishers_store_each_event_exactly_once(jetstream, connect, seed, at_once):
     """Two publishers send the same events, while a third interleaves another collection's.

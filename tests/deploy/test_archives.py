@@ -73,7 +73,7 @@ def test_the_wheel_builds_without_a_c_compiler(tmp_path, monkeypatch):
         assert _MODULE not in files.namelist()
 
 
-@pytest.mark.soak  # it compiles once more
+@pytest.mark.nightly  # it compiles once more
 def test_a_wheel_built_from_the_sdist_is_identical_to_one_built_from_the_checkout(
     dist, wheel, tmp_path
 ):

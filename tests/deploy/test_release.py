@@ -19,7 +19,7 @@ from mnc import __version__
 _SCRIPT = ROOT / ".scripts" / "release"
 
 
-@pytest.mark.soak  # it installs three dozen packages twice
+@pytest.mark.nightly  # it installs three dozen packages twice
 @pytest.mark.timeout(900)
 def test_the_release_script_builds_all_artifacts_with_checksums(tmp_path):
     """The SBOM lists the locked dependencies, and the Helm chart points at the given image."""

@@ -12,7 +12,7 @@ from tests.injection.proxy import nats_url, threaded
 from tests.support.connector import ConnectorProcess
 from tests.support.deployment import Deployment
 from tests.support.nats_cluster import NODES, NatsCluster, deploy_replicated
-from tests.support.soak import SOAK
+from tests.support.soak import NIGHTLY, SOAK
 from tests.support.waiting import wait_until
 
 LEADERLESS_S = 25
@@ -32,7 +32,7 @@ class Scene:
     rng: random.Random
 
 
-@pytest.mark.parametrize("rounds", [pytest.param(20, marks=SOAK)])
+@pytest.mark.parametrize("rounds", [pytest.param(1, marks=NIGHTLY), pytest.param(20, marks=SOAK)])
 def test_a_lost_nats_quorum_is_reported_and_loses_no_event(deploy, start_own_nats, rounds):
     """While two of three nodes are down, `/health` reports NATS as down.
 
@@ -86,7 +86,7 @@ def test_moving_the_stream_to_another_node_is_not_reported_as_a_full_disk(deploy
     assert [line for line in connector.lines() if "disk" in str(line)] == []
 
 
-@pytest.mark.parametrize("rounds", [pytest.param(5, marks=SOAK)])
+@pytest.mark.parametrize("rounds", [pytest.param(1, marks=NIGHTLY), pytest.param(5, marks=SOAK)])
 def test_the_documented_repair_fixes_replicas_that_diverged_in_a_power_failure(
     deploy, start_own_nats, tmp_path, rounds
 ):

@@ -18,7 +18,7 @@ from tests.injection.faults import (
 from tests.injection.proxy import nats_url, threaded
 from tests.injection.script import FaultKind, play
 from tests.support.jetstream import ask_jetstream
-from tests.support.soak import SOAK
+from tests.support.soak import NIGHTLY, SOAK
 from tests.support.waiting import wait_until
 
 BULK = 200
@@ -86,7 +86,11 @@ def wait_for_cut(link, number):
 
 @pytest.mark.parametrize(
     ("draw", "seed", "rounds"),
-    [(mid_ack, 1, 5), *(pytest.param(draw, 2, 100, marks=SOAK) for draw in (mid_batch, mid_ack))],
+    [
+        (mid_ack, 1, 5),
+        pytest.param(mid_batch, 1, 5, marks=NIGHTLY),
+        *(pytest.param(draw, 2, 100, marks=SOAK) for draw in (mid_batch, mid_ack)),
+    ],
 )
 @pytest.mark.sample
 def test_a_broken_nats_connection_causes_no_loss_or_duplicates(deploy, link, draw, seed, rounds):

@@ -6,7 +6,7 @@ from typing import NamedTuple
 import pytest
 from tests.injection.processes import freeze, thaw
 from tests.support.servers import reload
-from tests.support.soak import SOAK
+from tests.support.soak import NIGHTLY, SOAK
 
 NOTICED_S = 15
 """The deadline for `/readyz` to fail with the reason."""
@@ -77,7 +77,7 @@ CHANGES = {
 }
 
 
-@pytest.mark.parametrize("rounds", [pytest.param(20, marks=SOAK)])
+@pytest.mark.parametrize("rounds", [pytest.param(2, marks=NIGHTLY), pytest.param(20, marks=SOAK)])
 @pytest.mark.parametrize("change", CHANGES.values(), ids=CHANGES)
 def test_revoked_nats_access_is_reported_and_loses_no_event(deploy, start_own_nats, change, rounds):
     """A reload of nats-server changes a permission, the password or a limit during writes.

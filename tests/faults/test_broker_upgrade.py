@@ -6,7 +6,7 @@ import pytest
 from tests.support.jetstream import change_stream, let_a_day_pass
 from tests.support.nats_cluster import NODES, NatsCluster, deploy_replicated
 from tests.support.servers import OLD_SERVERS
-from tests.support.soak import SOAK
+from tests.support.soak import NIGHTLY, SOAK
 from tests.support.waiting import wait_until
 
 _WINDOW_S = 120
@@ -18,7 +18,8 @@ _WINDOW_S = 120
     [
         pytest.param(OLD_SERVERS, 1, id="mixed"),
         pytest.param(OLD_SERVERS, 10, id="mixed, often", marks=SOAK),
-        *(pytest.param([old] * len(NODES), 5, id=old, marks=SOAK) for old in OLD_SERVERS),
+        *(pytest.param([old] * len(NODES), 1, id=old, marks=NIGHTLY) for old in OLD_SERVERS),
+        *(pytest.param([it] * len(NODES), 5, id=f"{it}, often", marks=SOAK) for it in OLD_SERVERS),
     ],
 )
 def test_a_rolling_upgrade_and_downgrade_of_nats_causes_no_loss_or_duplicates(
@@ -51,7 +52,7 @@ def test_a_rolling_upgrade_and_downgrade_of_nats_causes_no_loss_or_duplicates(
     assert all(cluster.server(node).is_alive for node in NODES)
 
 
-@pytest.mark.parametrize("version", [pytest.param(old, marks=SOAK) for old in OLD_SERVERS])
+@pytest.mark.parametrize("version", [pytest.param(old, marks=NIGHTLY) for old in OLD_SERVERS])
 def test_running_connectors_switch_to_atomic_batches_a_day_after_a_nats_upgrade(
     deploy, start_own_nats, version
 ):

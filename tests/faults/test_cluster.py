@@ -17,7 +17,7 @@ from tests.injection.cluster_faults import (
 )
 from tests.support.cluster import SIZE, Cluster
 from tests.support.jetstream import ask_jetstream, read_messages
-from tests.support.soak import SOAK, variants
+from tests.support.soak import NIGHTLY, SOAK, variants
 from tests.support.writer import Writer
 
 READY_S = 60
@@ -40,6 +40,7 @@ def scene(deploy, tmp_path, start_own_mongod, start_own_nats):
     [
         pytest.param([kill_one], 1, 1, id="kill", marks=pytest.mark.sample),
         pytest.param(SAMPLE, 1, len(SAMPLE), id="several"),
+        pytest.param(CLUSTER_FAULTS, 1, len(CLUSTER_FAULTS), id="all", marks=NIGHTLY),
         *(pytest.param((fault,), 2, 20, id=fault.__name__, marks=SOAK) for fault in CLUSTER_FAULTS),
         pytest.param(CLUSTER_FAULTS, 3, 100, id="all for long", marks=SOAK),
     ],

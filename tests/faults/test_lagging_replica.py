@@ -75,7 +75,7 @@ def _place_first_consumers(monkeypatch, server):
         monkeypatch.setattr(module, "create_consumer", create)
 
 
-@pytest.mark.parametrize("version", [None, pytest.param(OLD_SERVERS[0], marks=pytest.mark.soak)])
+@pytest.mark.parametrize("version", [None, pytest.param(OLD_SERVERS[0], marks=pytest.mark.nightly)])
 async def test_mnc_reads_its_stream_to_the_end_even_if_it_starts_on_a_lagging_nats_replica(
     nursery, start_own_nats, monkeypatch, version
 ):

@@ -136,7 +136,7 @@ def test_an_unreadable_event_stops_its_collection_until_the_operator_skips_ahead
 
 
 @pytest.mark.short_timers("quiet checkpoints")
-@pytest.mark.parametrize("lacks_collection", [pytest.param(False, marks=pytest.mark.soak), True])
+@pytest.mark.parametrize("lacks_collection", [pytest.param(False, marks=pytest.mark.nightly), True])
 def test_recovery_from_a_nats_restore_needs_no_oplog_from_before_the_backup(
     deploy, forgetful, start_own_nats, tmp_path, lacks_collection
 ):

@@ -40,7 +40,7 @@ ByteBudget.free_bytes = 2**40
 )
 
 
-@pytest.mark.soak  # it tests the tests
+@pytest.mark.nightly  # it tests the tests
 @pytest.mark.parametrize(
     ("mutation", "test", "evidence"),
     [

@@ -12,15 +12,15 @@ from tests.injection.script import FaultKind, play
 from tests.support.jetstream import let_a_day_pass
 from tests.support.nats_cluster import NODES, NatsCluster, deploy_replicated
 from tests.support.servers import OLD_SERVERS
-from tests.support.soak import SOAK
+from tests.support.soak import NIGHTLY, SOAK
 
 BATCH_BYTES = 50_000
 RARELY_S = "60"
 """A long checkpoint interval, so that mnc has to resume from the position in the stream."""
 
 *_OLDER, _NEWEST = OLD_SERVERS
-_FAULTY = [OLD_SERVERS[0], *(pytest.param(version, marks=SOAK) for version in OLD_SERVERS[1:])]
-"""mnc publishes to all old versions in the same way, so only the soak run covers the newer ones."""
+_FAULTY = [OLD_SERVERS[0], *(pytest.param(it, marks=NIGHTLY) for it in OLD_SERVERS[1:])]
+"""mnc publishes to all old versions in the same way, so the newer ones only run each night."""
 
 
 class Connectors:

@@ -24,7 +24,7 @@ from tests.support.deployment import TOKENS, Deployment
 from tests.support.mongo_cluster import NODES, MongoCluster, mongo_cluster
 from tests.support.servers import failing
 from tests.support.snapshots import assert_end_state
-from tests.support.soak import SOAK, variants
+from tests.support.soak import NIGHTLY, SOAK, variants
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.own_topology
@@ -282,6 +282,7 @@ def cluster(tmp_path):
     [
         pytest.param(1, [primary_killed], "primary", id="failover", marks=pytest.mark.sample),
         pytest.param(1, SAMPLE, "primary", id="several"),
+        pytest.param(1, (*NODE_FAULTS, *LINK_FAULTS), "primary", id="all", marks=NIGHTLY),
         pytest.param(1, (*READ_MEMBER_FAULTS, primary_killed), "secondary", id="secondary"),
         *(
             pytest.param(2, [fault] * 20, "primary", id=fault.__name__, marks=SOAK)

@@ -16,7 +16,7 @@ from tests.injection.gateway import Gateway, MongoKinds
 from tests.injection.proxy import mongo_uri, nats_url
 from tests.support.jetstream import ask_jetstream
 from tests.support.sinks import CLIENT_PATH, SINK
-from tests.support.soak import SOAK
+from tests.support.soak import NIGHTLY
 from tests.support.waiting import wait_until
 
 _RESUME_S = 60
@@ -119,7 +119,7 @@ def _from_manual(page, port, stream):
     "is_quick",
     [
         pytest.param(True, marks=pytest.mark.short_timers("silences", "retries"), id="quick"),
-        pytest.param(False, marks=SOAK, id="production timers"),
+        pytest.param(False, marks=NIGHTLY, id="production timers"),
     ],
 )
 def test_mnc_and_the_postgres_sink_recover_from_silently_dropped_connections(

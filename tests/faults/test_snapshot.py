@@ -3,7 +3,7 @@
 import pytest
 from tests.support.mongo_cluster import mongo_cluster
 from tests.support.snapshots import reads_of
-from tests.support.soak import SOAK
+from tests.support.soak import NIGHTLY, SOAK
 from tests.support.waiting import wait_until
 
 
@@ -23,18 +23,18 @@ def test_a_snapshot_publishes_documents_with_very_long_ids(deploy):
     assert not deployment.oracle.dead_letters()
 
 
-@pytest.mark.parametrize("rounds", [pytest.param(20, marks=SOAK)])
+@pytest.mark.parametrize("rounds", [pytest.param(2, marks=NIGHTLY), pytest.param(20, marks=SOAK)])
 def test_a_large_snapshot_survives_connector_crashes_and_a_mongodb_failover(
     deploy, tmp_path, rounds
 ):
-    """The snapshot reads a million documents during constant writes, and `mnc verify` passes."""
+    """The snapshot reads up to a million documents during writes, and `mnc verify` passes."""
     documents = 50_000 * rounds
     with mongo_cluster(tmp_path / "mongo") as mongo:
         deployment = deploy(
             mongod=mongo,
             collections=("users",),
             MONGO_SNAPSHOT="initial",
-            MONGO_SNAPSHOT_DOCUMENTS_PER_S=str(documents // (5 * rounds)),
+            MONGO_SNAPSHOT_DOCUMENTS_PER_S=str(documents // 100),  # outlasts the failover
         )
         writer = deployment.writer(seed=6, pause_s=0.001)
         writer.fill(documents)

@@ -17,7 +17,7 @@ from tests.support.released import (
     WITHOUT_SUPERSEDED_MARKERS,
     released_version,
 )
-from tests.support.soak import SOAK, variants
+from tests.support.soak import NIGHTLY, SOAK, variants
 from tests.support.waiting import wait_until
 
 _OLDEST_ROLLING = "a24e598"
@@ -57,6 +57,7 @@ mongo_snapshot = "initial"
     [
         (LAST_RELEASE, 1, 1),
         (_OLDEST_ROLLING, 3, 1),
+        *(pytest.param(it, 1, 1, marks=NIGHTLY) for it in (*RELEASES[1:], _WITHOUT_QUIET_TIMES)),
         pytest.param(LAST_RELEASE, 2, 10, marks=SOAK),
         pytest.param(VERSION_0_1, 11, 10, marks=SOAK),
         pytest.param(WITHOUT_SUPERSEDED_MARKERS, 9, 10, marks=SOAK),

@@ -54,7 +54,7 @@
 | `programs` | the programs that tests need besides Python packages |
 | `selection` | the markers by which the scripts select tests |
 | `timers` | the marker `short_timers` |
-| `soak` | the soak test's marker, measurements and report |
+| `soak` | the markers `soak` and `nightly`; the soak test's measurements and report |
 | `sanitizers` | the pytest plugin of `.scripts/sanitize` |
 | `setting_coverage` | the marker `setting` |
 | `logs` | the logging configuration |

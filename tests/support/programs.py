@@ -34,7 +34,7 @@ def install_meilisearch():
 def install_opensearch():
     """Return the folder with OpenSearch and its Java, and install them the first time.
 
-    Only the soak test needs them, so `.ci/tools` leaves them out.
+    Only nightly tests need them, so `.ci/tools` leaves them out.
     """
     folder = FOLDER.with_name("opensearch")
     install_packages(["opensearch=3.5"], folder, title="OpenSearch and Java (350 MB)")

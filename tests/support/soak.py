@@ -1,4 +1,9 @@
-"""The soak test repeats faults many times, and reports one line for each fault."""
+"""The soak test repeats faults many times, and reports one line for each fault.
+
+A release doesn't wait for the soak test, so `soak` is only for further seeds, rounds and sizes of a
+case that runs elsewhere. Any other case that is too slow for each change is `nightly`. A case with
+both markers belongs to the soak test.
+"""
 
 import os
 import threading
@@ -14,10 +19,13 @@ from tests.support.bystanders import LAGGING, WORKER, Bystanders
 SOAK = (pytest.mark.soak, pytest.mark.timeout(3600))
 """Restricts a parameter set to `.scripts/soak`, and gives it an hour."""
 
+NIGHTLY = (pytest.mark.nightly, pytest.mark.timeout(3600))
+"""Restricts a parameter set to `.ci/nightly_tests`, and gives it an hour."""
+
 
 def variants(*values):
-    """Return parameters for the soak alone, because CI tests their rule with other values."""
-    mark = pytest.mark.soak(is_variant=True)
+    """Return parameters for the nightly run, because CI tests their rule with other values."""
+    mark = pytest.mark.nightly
     return [pytest.param(*it if isinstance(it, tuple) else [it], marks=mark) for it in values]
 
 
@@ -52,12 +60,8 @@ _SAMPLE_EVERY_S = 0.25
 
 
 def wants_bystanders(item):
-    """Return whether a test is a fault of the soak test, and tolerates further consumers.
-
-    The drill, in its own folder, doesn't: it expects exactly the problems that it has caused.
-    """
-    is_repeated = any("is_variant" not in it.kwargs for it in item.iter_markers("soak"))
-    return item.path.parent == _FAULTS and is_repeated
+    """Return whether a test is a fault of the soak test."""
+    return item.path.parent == _FAULTS and item.get_closest_marker("soak") is not None
 
 
 @contextmanager

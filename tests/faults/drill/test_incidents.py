@@ -1,6 +1,6 @@
 """Each incident of `incidents.py` is reported to the operator until it is repaired.
 
-CI runs a sample. For all of them, run `.scripts/test --all -m "" tests/faults/drill`.
+CI runs a sample. For the others, run `.ci/nightly_tests tests/faults/drill`.
 """
 
 import time
@@ -9,7 +9,7 @@ from contextlib import contextmanager
 import pytest
 from tests.faults.drill.incidents import INCIDENTS
 from tests.support.alerts import fired
-from tests.support.soak import SOAK
+from tests.support.soak import NIGHTLY
 from tests.support.waiting import wait_until
 
 from mnc.problems import KINDS
@@ -42,7 +42,10 @@ def _alerts_about(code, scene):
 )
 @pytest.mark.parametrize(
     "incident",
-    [pytest.param(it, id=it.play.__name__, marks=() if it.is_in_ci else SOAK) for it in INCIDENTS],
+    [
+        pytest.param(it, id=it.play.__name__, marks=() if it.is_in_ci else NIGHTLY)
+        for it in INCIDENTS
+    ],
 )
 def test_an_incident_is_reported_to_the_operator_until_it_is_repaired(scene, incident):
     """An incident such as a full stream shows in the log, web UI, `mnc status` and `mnc check`.

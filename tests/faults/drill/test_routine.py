@@ -70,7 +70,7 @@ def test_a_rolling_restart_of_mnc_with_new_settings_fires_no_alert(scene):
             _write(scene)
 
 
-@pytest.mark.soak
+@pytest.mark.nightly
 def test_a_rolling_restart_of_nats_fires_no_alert(scene):
     servers = NatsCluster(scene.start_nats)
     scene.deploy(nats_server=servers, NATS_STREAM_REPLICAS="3").start()
@@ -82,7 +82,7 @@ def test_a_rolling_restart_of_nats_fires_no_alert(scene):
             _write(scene)
 
 
-@pytest.mark.soak
+@pytest.mark.nightly
 def test_a_rolling_restart_of_mongodb_fires_no_alert(scene):
     servers = scene.cleanup.enter_context(mongo_cluster(scene.folder / "mongodb"))
     scene.deploy(mongod=servers).start()
@@ -138,7 +138,7 @@ def test_the_backlog_of_a_nightly_consumer_fires_no_alert(scene):
         wait_until(lambda: scene.workers().get("nightly", {}).get("backlog") == 201, what="events")
 
 
-@pytest.mark.soak
+@pytest.mark.nightly
 def test_a_new_worker_that_starts_with_almost_expired_events_fires_no_alert(scene):
     """A new consumer that is catching up must not trigger the alert about expiring events.
 
@@ -157,7 +157,7 @@ def test_a_new_worker_that_starts_with_almost_expired_events_fires_no_alert(scen
         stop()
 
 
-@pytest.mark.soak
+@pytest.mark.nightly
 def test_adding_and_removing_a_cluster_instance_fires_no_alert(scene):
     """A fourth instance joins and then stops. It is reported as missing, but only briefly."""
     scene.deploy().start_cluster()

@@ -18,13 +18,13 @@ from tests.support.jetstream import ask_jetstream
 from tests.support.missing import require_program
 from tests.support.opensearch import BulkProxy, running_opensearch
 from tests.support.sinks import CLIENT_PATH
-from tests.support.soak import SOAK
+from tests.support.soak import NIGHTLY
 from tests.support.waiting import wait_until
 
 from mnc.encode.bson_json import to_plain_json
 from mnc.encode.document_id import encode_document_id
 
-pytestmark = [*SOAK]
+pytestmark = [*NIGHTLY]
 
 _ROOT = Path(__file__).parents[3]
 _EXAMPLE = _ROOT / "examples" / "opensearch"

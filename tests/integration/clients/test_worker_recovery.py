@@ -19,7 +19,7 @@ from tests.support.jetstream import ask_jetstream
 from tests.support.nats_cluster import NatsCluster
 from tests.support.released import LAST_RELEASE, VERSION_0_2, released_checkout
 from tests.support.servers import OLD_SERVERS
-from tests.support.soak import SOAK
+from tests.support.soak import NIGHTLY
 
 __all__ = [
     "serve",
@@ -103,7 +103,7 @@ def test_deliveries_that_are_lost_with_a_connection_come_again_at_once(unlinked,
             process.kill()
 
 
-@pytest.mark.parametrize("version", [None, pytest.param(OLD_SERVERS[1], marks=SOAK)])
+@pytest.mark.parametrize("version", [None, pytest.param(OLD_SERVERS[1], marks=NIGHTLY)])
 def test_other_documents_pass_a_hanging_call_after_a_leader_change(
     version, start_own_nats, deploy, serve, tmp_path
 ):

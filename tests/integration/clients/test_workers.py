@@ -23,7 +23,7 @@ from tests.conformance.streams import UnlinkedStream
 from tests.support.jetstream import ask_jetstream, publish_message
 from tests.support.nats_cluster import NatsCluster
 from tests.support.servers import OLD_SERVERS
-from tests.support.soak import SOAK
+from tests.support.soak import NIGHTLY
 from tests.support.waiting import wait_until
 
 __all__ = [
@@ -62,7 +62,7 @@ def _assert_in_order(service):
 
 @pytest.mark.parametrize(
     "settings",
-    [{"NATS_SUBJECT": _PARTITIONED}, pytest.param({}, marks=SOAK)],
+    [{"NATS_SUBJECT": _PARTITIONED}, pytest.param({}, marks=NIGHTLY)],
     ids=["partitions", "no partitions"],
 )
 def test_three_replicas_handle_every_change_in_order(settings, start_stream, serve, tmp_path):
@@ -131,7 +131,7 @@ def _signal(number, processes):
         process.send_signal(number)
 
 
-@pytest.mark.parametrize("fault", [pytest.param(it, marks=SOAK) for it in ("stop", "kill")])
+@pytest.mark.parametrize("fault", [pytest.param(it, marks=NIGHTLY) for it in ("stop", "kill")])
 def test_workers_survive_a_rolling_restart_of_a_nats_cluster(fault, start_own_nats, deploy, serve):
     """A worker reads each partition of a collection through a separate JetStream consumer.
 
@@ -278,7 +278,7 @@ def test_a_python_worker_awaits_what_a_plain_callable_returns(unlinked):
     assert calls == [("handle", 1), ("handle", 2), ("give up", 2)]
 
 
-@pytest.mark.parametrize("version", [None, pytest.param(OLD_SERVERS[0], marks=SOAK)])
+@pytest.mark.parametrize("version", [None, pytest.param(OLD_SERVERS[0], marks=NIGHTLY)])
 def test_a_worker_that_starts_from_now_skips_old_events_only_on_its_first_start(
     version, start_stream, serve
 ):
@@ -314,7 +314,7 @@ def test_changing_the_partition_count_never_makes_a_worker_silently_miss_changes
         assert _info(stream, f"{each.name}-1")["delivered"]["consumer_seq"] > 0
 
 
-@pytest.mark.soak
+@pytest.mark.nightly
 @pytest.mark.timeout(600)
 def test_mnc_reports_changes_that_expire_while_a_worker_is_stopped(start_stream, serve):
     """`mnc` monitors the stream's consumers, and notices when events expire unread.

@@ -102,7 +102,7 @@ def test_publish_permissions_are_checked_even_if_a_glob_matches_no_collection_ye
     assert "cs.*.*.*" in said["warning"]
 
 
-@pytest.mark.soak
+@pytest.mark.nightly
 def test_check_names_each_documented_publish_permission_when_only_that_one_is_missing(check):
     """The test removes each NATS publish permission in the manual in turn, and runs `mnc check`.
 

@@ -31,7 +31,7 @@ def _publish(deployment, connector, ids):
 @pytest.mark.short_timers("workers")
 @pytest.mark.parametrize(
     ("subjects", "options"),
-    [({}, {"concurrency": 4}), pytest.param(_partitions(3), {}, marks=pytest.mark.soak)],
+    [({}, {"concurrency": 4}), pytest.param(_partitions(3), {}, marks=pytest.mark.nightly)],
     ids=["window", "partitions"],
 )
 def test_the_skip_command_skips_only_the_change_that_the_worker_is_stuck_on(

@@ -185,7 +185,7 @@ def test_the_deletion_of_a_per_collection_stream_is_reported(split):
     assert wait_until(losses, timeout_s=30, what="the loss") == [[f"{deployment.database}.pay_in"]]
 
 
-@pytest.mark.soak
+@pytest.mark.nightly
 def test_an_unavailable_stream_does_not_use_up_the_inflight_limit_of_another_stream(
     deploy, start_own_nats, tmp_path
 ):
