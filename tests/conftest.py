@@ -93,7 +93,7 @@ def pytest_terminal_summary(terminalreporter, config):
         print_times(terminalreporter)
     if (selected := config.option.markexpr) not in ("", "not (nightly or soak)"):
         terminalreporter.write_line(
-            f'Selected by -m "{selected}". For the whole suite, run: .scripts/test --all'
+            f'Only a selection ran (-m "{selected}"). For the whole suite: .scripts/test --all'
         )
 
 

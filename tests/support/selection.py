@@ -3,6 +3,7 @@
 | Marker | A test gets it if | It runs in |
 | --- | --- | --- |
 | `slow` | it runs whole programs and isn't a `sample`, or has a seed above 0 | `test --slow` |
+| `smoke` | its path is in `tests/smoke.txt`, and it isn't `slow` | `test` |
 | `mongodb` | it has a MongoDB fixture, and its subject involves MongoDB | `test_on mongodb` |
 | `sharded` | it has `mongodb`, and not `own_topology` | `test_on sharded` |
 | `nats` | it has a fixture with the current nats-server | `test_on nats-server` |
@@ -11,6 +12,7 @@ A test that starts MongoDB without those fixtures declares `own_topology`. A tes
 a fixture while it runs declares `mongodb` or `nats`; `marked_servers` fails the test otherwise.
 """
 
+import re
 from collections import defaultdict
 from fnmatch import fnmatch
 from functools import cache
@@ -22,6 +24,9 @@ import pytest
 from tests.support.servers import is_sharded
 
 _TESTS = Path(__file__).parents[1]
+
+SMOKE_PATHS = re.findall(r"^tests/(.+)", (_TESTS / "smoke.txt").read_text(), re.MULTILINE)
+_SMOKE = tuple(it if it.endswith(".py") else f"{it}/*" for it in SMOKE_PATHS)
 
 _MONGODB_FIXTURES = {"mongods", "start_own_mongod"}
 _NATS_FIXTURES = {"nats_server", "start_own_nats", "denying_nats"}
@@ -77,6 +82,8 @@ def add_markers(item):
     is_contract = _is_in(item.path, ("contract/*",))
     if is_sharded() and is_contract and not _is_in(item.path, _SAMPLED_BEHIND_MONGOS):
         derived.add("slow")
+    if _is_in(item.path, _SMOKE) and "slow" not in has | derived:
+        derived.add("smoke")
     for name in derived - has:
         item.add_marker(name)
 

@@ -5,7 +5,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from tests.support.selection import add_markers, longest_first
+from tests.support.selection import SMOKE_PATHS, add_markers, longest_first
 
 
 class _Item:
@@ -27,6 +27,10 @@ class _Item:
         ("integration/commands/test_a.py", "mongods", "", "mongodb sharded slow"),
         ("integration/sink/test_a.py", "mongods nats_server", "sample", "nats"),
         ("faults/test_a.py", "start_own_mongod", "own_topology", "mongodb slow"),
+        ("faults/test_kill.py", "", "sample", "smoke"),
+        ("faults/test_kill.py", "", "", "slow"),
+        ("unit/position/test_a.py", "", "", "smoke"),
+        ("unit/position/test_a.py", "", "slow", ""),
     ],
 )
 def test_pytest_markers_are_derived_from_the_folder_and_fixtures_of_a_test(
@@ -35,6 +39,11 @@ def test_pytest_markers_are_derived_from_the_folder_and_fixtures_of_a_test(
     item = _Item(path, fixtures, declared)
     add_markers(item)
     assert item.markers == {*declared.split(), *derived.split()}
+
+
+def test_each_path_of_the_smoke_tests_exists():
+    """A missing test path is ignored by pytest, so a renamed file would leave `.scripts/test`."""
+    assert [it for it in SMOKE_PATHS if not (Path(__file__).parents[1] / it).exists()] == []
 
 
 def test_scheduling_the_longest_tests_first_neither_drops_nor_duplicates_a_test():
