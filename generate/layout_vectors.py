@@ -15,7 +15,7 @@ from collections.abc import Iterator, Mapping
 from typing import Final, NamedTuple
 
 from mnc.encode.document_id import encode_document_id
-from mnc.encode.headers import KEY_HEADER, ORDER_KEY_HEADER
+from mnc.encode.headers import KEY_HEADER, decode_headers
 from mnc.encode.subject import NO_DOCUMENT, SubjectTemplate, common_events, marker_subject
 from mnc.model import Namespace, StoredOperation, StreamSeq
 from mnc.nats.connection.stream_api import StreamMessage
@@ -76,6 +76,7 @@ _EVENTS: Final[tuple[tuple[str, StoredOperation, str], ...]] = (
     ("", "delete", encode_document_id(42)),
     ("", "drop", NO_DOCUMENT),
     (_PARTITIONED.replace(":4", ":7"), "insert", encode_document_id("bob")),
+    ("{stream}.{collection}.{operation}.{partition:8:kye}", "insert", encode_document_id(1)),
 )
 """The template, if the event predates the marker's template, then the operation and the id."""
 
@@ -99,8 +100,7 @@ def _record(name: str, text: str, source: _Source, *, is_old: bool = False) -> M
         marker["events"] = events
     if not is_old:
         marker["database"] = Namespace.of(source.key, home=source.home).database
-        field = "partitions" if template.order_key_index is None else "keyPartitions"
-        marker["settings"] = {field: template.partitions} if template.partitions else {}
+        marker["settings"] = template.partition_settings
     subject = marker_subject(source.stream, marker_key)
     *partitioned, whole = layouts_in(marker, subject)
     record: dict[str, object] = {
@@ -127,7 +127,7 @@ def _events(text: str, source: _Source, layout: Layout) -> Iterator[Mapping[str,
         template = SubjectTemplate(earlier_text or text, source.home)
         subject = template.write(source.stream, source.key, operation, document_id, "acme")
         headers = {KEY_HEADER: document_id}
-        if template.order_key_index is not None:
-            headers = {} if operation == "drop" else {**headers, ORDER_KEY_HEADER: "acme"}
+        if key := template.order_key:
+            headers = {} if operation == "drop" else headers | decode_headers(key.headers("acme"))
         fits = layout.fits(StreamMessage(subject, StreamSeq(1), 0, headers, b""))
         yield {"subject": subject, "headers": headers, "fits": fits}

@@ -1,7 +1,7 @@
 """The vectors for order keys: what a worker makes of a message before the window sees it.
 
 has_order_by   whether `order_by` returns the document's `order`; it fails without a document
-expects_key    whether the marker names partitions by a field
+lacks_key      whether the marker names partitions by a field that the message doesn't have
 outcome        the entry's order key, or `barrier` or `error`
 """
 
@@ -33,12 +33,13 @@ _CASES: Final[tuple[tuple[str, str, Mapping[str, object], str, str], ...]] = (
     (_PLAIN, _BODY, {"body": {"other": "a"}}, "order_by", ""),
     (_PLAIN, _BODY, {"body": "<order/>"}, "order_by", "error"),
     (_PLAIN, _BODY, {"key": 7, "body": {}}, "", ""),
-    (_PLAIN, _BODY, {"key": 7, "body": {}}, "expects_key", "barrier"),
+    (_PLAIN, _BODY, {"key": 7, "body": {}}, "lacks_key", "barrier"),
     (_KEYED, _BODY, {"key": 7.0, "body": "<order/>"}, "", "$outbox 7"),
-    (_KEYED, "event", {"key": {"a": 1}}, "expects_key", "$outbox d:(a=1)"),
-    (_KEYED, _BODY, {}, "expects_key", "$outbox k:null"),
+    (_KEYED, "event", {"key": {"a": 1}}, "", "$outbox d:(a=1)"),
+    (_KEYED, _BODY, {}, "", "$outbox k:null"),
     (_KEYED, _BODY, {"key": 7, "body": {"order": "a"}}, "order_by", "$a"),
-    (_KEYED, _BODY, _LARGE, "expects_key", "$outbox 7"),
+    (_KEYED, _BODY, _LARGE, "", "$outbox 7"),
+    (_KEYED, _BODY, {"key": 7}, "lacks_key", "barrier"),
     (_KEYED, _BODY, _LARGE, "order_by", "barrier"),
 )
 """NATS_SUBJECT, NATS_PAYLOAD, the document's fields, the worker's situation and the outcome."""
@@ -66,7 +67,7 @@ def records() -> Iterator[Mapping[str, object]]:
             event = with_reference(event, _REFERENCE)
         yield {
             "has_order_by": situation == "order_by",
-            "expects_key": situation == "expects_key",
+            "lacks_key": situation == "lacks_key",
             "outcome": outcome,
             "subject": event.subject,
             "headers": decode_headers(event.headers),

@@ -27,7 +27,6 @@ type publication struct {
 	database       string
 	omitsDocuments bool       // whether an update may lack a document that exists
 	partitions     partitions // the zero value if there are none, or the marker doesn't name them
-	hasOrderKeys   bool       // whether the partitions are those of the header Mnc-Key
 	exactSubject   string     // the filter for the present events, if subject may match other collections too
 }
 
@@ -53,6 +52,7 @@ func (p publication) hasSettingsOf(other *publication) bool {
 type partitions struct {
 	pattern string // the subject filter with {partition} in the partition's place
 	count   int
+	field   string // the PATH of {partition:N:PATH}, whose value is in the header Mnc-Key
 }
 
 func (p partitions) filter(number int) string {
@@ -68,7 +68,11 @@ func (p partitions) fit(events ...*message) bool {
 		if p.count == 1 || event.header("Nats-Marker-Reason") != "" {
 			continue
 		}
-		number := crc32.ChecksumIEEE([]byte(cmp.Or(event.header("Mnc-Key"), event.header("Mnc-Id")))) % uint32(p.count)
+		key := cmp.Or(event.header("Mnc-Key"), event.header("Mnc-Id"))
+		if key != "" && event.header("Mnc-Key-Field") != p.field {
+			return false
+		}
+		number := crc32.ChecksumIEEE([]byte(key)) % uint32(p.count)
 		if !covers(p.filter(int(number)), event.Subject()) && !covers(p.drops(), event.Subject()) {
 			return false
 		}
@@ -85,7 +89,10 @@ func publicationIn(marker *message, stream string) *publication {
 		Previous         *int64
 		Settings         struct {
 			FullDocument, Payload     string
-			Partitions, KeyPartitions struct{ Token, Count int }
+			Partitions, KeyPartitions struct {
+				Token, Count int
+				Field        string
+			}
 		}
 	}
 	_ = json.Unmarshal(marker.Data(), &fields) // anything else says nothing
@@ -93,12 +100,11 @@ func publicationIn(marker *message, stream string) *publication {
 		subject: cmp.Or(fields.Events, stream+"."+name+".*.*"), database: fields.Database,
 		omitsDocuments: slices.Contains([]string{"off", "whenAvailable"}, fields.Settings.FullDocument) ||
 			strings.HasPrefix(fields.Settings.Payload, "field:"),
-		hasOrderKeys: fields.Settings.KeyPartitions.Count > 0,
 	}
 	p := cmp.Or(fields.Settings.Partitions, fields.Settings.KeyPartitions)
 	if tokens := strings.Split(found.subject, "."); p.Token > 0 && p.Token < len(tokens) {
 		tokens[p.Token] = "{partition}"
-		found.partitions = partitions{trailingWildcards.ReplaceAllString(strings.Join(tokens, "."), ".>"), p.Count}
+		found.partitions = partitions{trailingWildcards.ReplaceAllString(strings.Join(tokens, "."), ".>"), p.Count, p.Field}
 	}
 	// A marker keeps its subject when the default database changes, but the events don't.
 	_, shortName, _ := strings.Cut(name, "%2E")

@@ -36,11 +36,11 @@ type description struct {
 }
 
 type markers struct {
-	readAt        time.Time
-	readAtSeq     int64
-	keyedSubjects []string
-	publications  map[string]*publication // of the collections that the worker names, if they have markers
-	lookedUp      sync.Map                // the *publication of other collections, which may be nil
+	readAt       time.Time
+	readAtSeq    int64
+	keyed        []*publication          // those with partitions by a field
+	publications map[string]*publication // of the collections that the worker names, if they have markers
+	lookedUp     sync.Map                // the *publication of other collections, which may be nil
 }
 
 // group stands for a worker's consumers. After join, only the description changes, so the group
@@ -106,10 +106,11 @@ func (g *group) publication() *publication {
 	return g.description.Load().publications[g.options.selection.text]
 }
 
-// expectsKey says whether only order keys keep the changes of an event's collection in order.
-func (g *group) expectsKey(event *message) bool {
-	has := func(subject string) bool { return covers(subject, event.Subject()) }
-	return g.options.Concurrency > 1 && slices.ContainsFunc(g.description.Load().keyedSubjects, has)
+// lacksKey says whether an event could be overtaken, because it predates the present order key.
+func (g *group) lacksKey(event *message) bool {
+	return g.options.Concurrency > 1 && slices.ContainsFunc(g.description.Load().keyed, func(p *publication) bool {
+		return p.partitions.field != event.header("Mnc-Key-Field") && covers(p.subject, event.Subject())
+	})
 }
 
 // ends returns how far an idle consumer has got, and the last event that it must have delivered. A
@@ -183,8 +184,8 @@ func (g *group) readMarkers(ctx context.Context, a *api, state *streamState) (*m
 			if found != nil {
 				read.publications[name] = found
 			}
-			if found != nil && found.hasOrderKeys {
-				read.keyedSubjects = append(read.keyedSubjects, found.subject)
+			if found != nil && found.partitions.field != "" {
+				read.keyed = append(read.keyed, found)
 			}
 		}
 	}
@@ -250,7 +251,7 @@ func (g *group) tryJoin(ctx context.Context, a *api) ([]*consumerState, error) {
 	}
 	noted := first.config.Metadata
 	count, _ := strconv.Atoi(noted["mnc.count"]) // joinPartition rejects a foreign consumer
-	g.partitions = partitions{noted["mnc.filter"], max(count, 1)}
+	g.partitions = partitions{noted["mnc.filter"], max(count, 1), noted["mnc.field"]}
 	if err := g.checkFit(noted); err != nil {
 		return nil, err
 	}
@@ -280,8 +281,8 @@ func (g *group) checkFit(noted map[string]string) error {
 		problem = "exists for another collection or list, " + noted["mnc.collection"]
 	case g.partitions.count > 1 && g.options.OrderBy != nil:
 		problem = "has partitions, across which OrderBy can't keep an order"
-		if len(g.description.Load().keyedSubjects) > 0 {
-			problem += " (without that option, it orders by the key in NATS_SUBJECT)"
+		if field := g.partitions.field; field != "" {
+			problem = "orders by the field " + field + ", so remove OrderBy; that option can't be used while it has partitions"
 		}
 	default:
 		return nil
@@ -350,22 +351,18 @@ func (g *group) choosePartitions(ctx context.Context, a *api) (partitions, error
 	case isQueue && selection.hasGlobs:
 		return partitions{}, errors.New("in a work queue, a glob would take others' changes: list the names")
 	case isQueue:
-		return partitions{strings.Join(defaults, " "), 1}, nil
+		return partitions{pattern: strings.Join(defaults, " "), count: 1}, nil
 	case !selection.isSingle:
 		if selection.hasGlobs || len(subjects) < len(defaults) {
-			return partitions{g.allEvents(), 1}, nil
+			return partitions{pattern: g.allEvents(), count: 1}, nil
 		}
 	case known == nil:
 		if events, err := a.sample(ctx, defaults[0], 1); len(events) == 0 {
 			return partitions{}, cmp.Or(err, errUnpublished)
 		}
-		return partitions{defaults[0], 1}, nil
+		return partitions{pattern: defaults[0], count: 1}, nil
 	case known.partitions.count > 0 && g.options.OrderBy == nil:
-		events, err := a.sample(ctx, known.subject, g.startSeq)
-		lacksKey := func(m *message) bool {
-			return known.hasOrderKeys && m.header("Mnc-Id") != "" && m.header("Mnc-Key") == ""
-		}
-		if err != nil || (known.partitions.fit(events...) && !slices.ContainsFunc(events, lacksKey)) {
+		if events, err := a.sample(ctx, known.subject, g.startSeq); err != nil || known.partitions.fit(events...) {
 			return known.partitions, err
 		}
 	}
@@ -373,14 +370,18 @@ func (g *group) choosePartitions(ctx context.Context, a *api) (partitions, error
 		return !slices.ContainsFunc(subjects, func(by string) bool { return by != subject && covers(by, subject) })
 	})
 	slices.Sort(widest)
-	return partitions{strings.Join(slices.Compact(widest), " "), 1}, nil
+	return partitions{pattern: strings.Join(slices.Compact(widest), " "), count: 1}, nil
 }
 
 func (g *group) identity() map[string]string {
-	return map[string]string{
+	identity := map[string]string{
 		"mnc.worker": g.options.Name, "mnc.collection": g.options.selection.text,
 		"mnc.filter": g.partitions.pattern, "mnc.count": strconv.Itoa(g.partitions.count),
 	}
+	if g.partitions.field != "" {
+		identity["mnc.field"] = g.partitions.field
+	}
+	return identity
 }
 
 func (g *group) create(ctx context.Context, a *api, number int) (*consumerState, error) {
@@ -507,9 +508,9 @@ func (g *group) checkSubjects(ctx context.Context, a *api) error {
 }
 
 func (g *group) warnOfUnusedPartitions(known *publication) {
-	if known.hasOrderKeys && g.options.selection.isSingle {
-		warnf("only one replica of the worker %s works at a time, because it has OrderBy or started before the "+
-			"present partitions: to use them, remove that option, and run `mnc workers repartition`", g.options.Name)
+	if known.partitions.field != "" && g.options.selection.isSingle {
+		warnf("only one replica of the worker %s works at a time, because it doesn't use the present "+
+			"partitions: see docs/outbox.md#add-or-change-partitions", g.options.Name)
 	} else if g.options.changesAtOnce() == 1 {
 		warnf("the worker %s handles one change at a time, because it started before the present "+
 			"partitions or has several collections: set Concurrency", g.options.Name)

@@ -10,7 +10,7 @@ import (
 func TestOrderKeys(t *testing.T) {
 	type vector struct {
 		HasOrderBy             bool `json:"has_order_by"`
-		ExpectsKey             bool `json:"expects_key"`
+		LacksKey               bool `json:"lacks_key"`
 		Outcome, Subject, Data string
 		Headers                map[string]string
 	}
@@ -28,7 +28,7 @@ func TestOrderKeys(t *testing.T) {
 			}
 		}
 		e := &entry{message: m, change: decodeEvent(m, reply.Data), collection: "outbox", key: "outbox 1"}
-		o.setKey(e, it.ExpectsKey)
+		o.setKey(e, it.LacksKey)
 		found := e.orderKey
 		if e.orderErr != nil {
 			found = "error"

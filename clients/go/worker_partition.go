@@ -255,7 +255,7 @@ func (p *partition) toEntry(m *message) *entry {
 		e.state, e.key = entryDone, strconv.FormatInt(m.seq, 10)
 	} else if e.change.Key != "" {
 		e.key = e.collection + " " + e.change.Key
-		p.ordering.setKey(e, p.group.expectsKey(m))
+		p.ordering.setKey(e, p.group.lacksKey(m))
 		noteIfUndescribed(e.message, &e.change)
 	}
 	return e

@@ -59,7 +59,7 @@ for (const it of vectors.orders) {
   const message = toMessage({ ...it, stored_s: 0 });
   const entry = new Entry(message, decodeEvent(message, message.data), "outbox", 0, 1);
   const orderBy = it.has_order_by ? (change) => change.document.order : undefined;
-  new Ordering({ orderBy }).setKey(entry, it.expects_key);
+  new Ordering({ orderBy }).setKey(entry, it.lacks_key);
   const outcome = entry.orderError ? "error" : entry.key ? entry.orderKey : "barrier";
   assert.deepEqual({ ...it, outcome }, it);
 }

@@ -17,7 +17,6 @@ import { covers, escape, toName } from "./names.mjs";
  * @property {Link} link Refers to the last event.
  * @property {boolean} omitsDocuments Whether an update may lack a document that exists.
  * @property {Partitions} [partitions]
- * @property {boolean} [hasOrderKeys] Whether the partitions are those of the header `Mnc-Key`.
  * @property {string} [exactSubject] The filter for the present events, if `subject` may match other
  *   collections too.
  * @property {string} [database]
@@ -43,10 +42,12 @@ export class Partitions {
   /**
    * @param {string} pattern The subject filter with `{partition}` in the partition's place.
    * @param {number} count
+   * @param {string} field The PATH of `{partition:N:PATH}`, whose value is in the header `Mnc-Key`.
    */
-  constructor(pattern, count) {
+  constructor(pattern, count, field = "") {
     this.pattern = pattern;
     this.count = count;
+    this.field = field;
     /** The filter for events of the whole collection, such as drops and snapshot boundaries. */
     this.drops = this.filter("k:null");
   }
@@ -63,7 +64,9 @@ export class Partitions {
    */
   fit({ headers, subject }) {
     if (this.count === 1 || headers?.has("Nats-Marker-Reason")) return true;
-    const number = crc32(headers?.get("Mnc-Key") || headers?.get("Mnc-Id") || "") % this.count;
+    const key = headers?.get("Mnc-Key") || headers?.get("Mnc-Id") || "";
+    if (key && headers?.get("Mnc-Key-Field") !== this.field) return false;
+    const number = crc32(key) % this.count;
     return covers(this.filter(number), subject) || covers(this.drops, subject);
   }
 }
@@ -84,13 +87,13 @@ function crc32(text) {
 
 /**
  * @param {string} events
- * @param {{token: number, count: number}} [setting]
+ * @param {{token: number, count: number, field?: string}} [setting]
  */
 function partitionsIn(events, setting) {
   const tokens = events.split(".");
   if (!setting || setting.token >= tokens.length) return undefined;
   tokens[setting.token] = "{partition}";
-  return new Partitions(tokens.join(".").replace(/(\.\*)+$/, ".>"), setting.count);
+  return new Partitions(tokens.join(".").replace(/(\.\*)+$/, ".>"), setting.count, setting.field);
 }
 
 /**
@@ -114,7 +117,6 @@ export function publicationIn(marker, stream) {
       ["off", "whenAvailable"].includes(settings?.fullDocument) ||
       String(settings?.payload).startsWith("field:"),
     partitions: partitionsIn(events, settings?.partitions ?? settings?.keyPartitions),
-    hasOrderKeys: !!settings?.keyPartitions,
     exactSubject: names.includes(second) && rest.includes(second) ? events : undefined,
     database,
   };

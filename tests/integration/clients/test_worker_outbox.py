@@ -6,6 +6,7 @@ import threading
 from collections import defaultdict
 from contextlib import contextmanager
 from datetime import UTC, datetime
+from functools import partial
 from itertools import count
 from zlib import crc32
 
@@ -199,22 +200,29 @@ def test_a_running_outbox_gets_partitions_and_then_another_number_of_them(
     service.add_replica()
     _assert_complete_and_in_order(service, sent)
     assert service.log.count("only one replica") == 3
-    serve(stream.nats, name=service.name, orders=True).expect_exit(1, "without that .* set-collec")
+    serve(stream.nats, name=service.name, orders=True).expect_exit(1, "so remove .* set-collec")
 
 
 def _keys(service):
     return {it["key"] for it in service.steps("handled")}
 
 
-def test_messages_from_before_the_partitions_stay_in_order_without_order_by(start_stream, serve):
-    """Their subjects look right, but are partitioned by document, and they have no key."""
-    stream = start_stream(**_OUTBOX, NATS_SUBJECT="{stream}.{collection}.{partition:4}")
+@pytest.mark.parametrize("former", ["{partition:4}", "{partition:4:kye}"])
+def test_messages_from_before_the_present_key_are_not_overtaken(former, start_stream, serve):
+    """Their subjects look right, but they were partitioned by document, or by a misspelt field."""
+    stream = start_stream(**_OUTBOX, NATS_SUBJECT="{stream}.{collection}." + former)
+    start = partial(serve, stream.nats, concurrency=4)
+    start().wait(lambda it: it.info(stream, "-3").get("num_waiting"), "all partitions").stop()
     stream.insert([1], key=7, body={"order": "7", "takesMs": 500})
     stream.insert([2], key=7, body={"order": "7", "takesMs": 200})
     assert stream.connector.terminate() == 0
     stream.connector = stream.deployment.start_ready(**_subject(4))
     stream.insert([3], key=7, body={"order": "7"})
-    for each in serve(stream.nats, concurrency=4):
+    first, *_ = start().expect_exit(1, "repartition")
+    result = stream.deployment.run("workers", "repartition", first.name, "-y")
+    assert "3 changes in 1 partition" in result.stdout, result.stderr
+    first.add_replica()
+    for each in (first, *start(suffix="-new")):
         _assert_complete_and_in_order(each, [1, 2, 3])
 
 

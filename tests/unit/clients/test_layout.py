@@ -5,7 +5,7 @@ import json
 import pytest
 from generate.client_vectors import FILE
 from mnc_client.delivery import Delivery
-from mnc_client.publication import Partitions, publication_in
+from mnc_client.publication import publication_in
 from mnc_client.worker.group import fits
 from nats.aio.msg import Msg
 
@@ -21,7 +21,8 @@ def test_a_marker_yields_the_filters_and_partitions_of_the_test_vectors(row):
     publication = publication_in(_delivery(row["subject"], {}, row["data"]), row["stream"])
     partitions = publication.partitions
     assert publication.subject == row["filter"]
-    assert partitions == (Partitions(row["pattern"], row["count"]) if row["count"] else None)
+    found = (partitions.pattern, partitions.count) if partitions else ("", 0)
+    assert found == (row["pattern"], row["count"])
     for it in row["consumers"]:
         assert [partitions.filter(it["number"]), partitions.filter(None)] == it["filters"]
     for it in row["events"]:

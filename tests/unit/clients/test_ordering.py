@@ -20,7 +20,7 @@ def test_a_message_gets_the_order_key_of_the_test_vectors(row):
     message = Msg(None, row["subject"], "", row["data"].encode(), row["headers"])
     entry = _entry(decode_event(message, message.data))
     order_by = (lambda it: it.document.get("order")) if row["has_order_by"] else None
-    Ordering("billing", order_by, is_raw=False).set_key(entry, expects_key=row["expects_key"])
+    Ordering("billing", order_by, is_raw=False).set_key(entry, lacks_key=row["lacks_key"])
     found = "error" if entry.order_error else entry.order_key if entry.key else "barrier"
     assert found == row["outcome"]
 
@@ -33,5 +33,5 @@ def test_order_by_warns_once_if_no_document_has_had_a_key(operation, first_key, 
     ordering = Ordering("billing", lambda it: it.headers["key"], is_raw=False)
     for key in [first_key, *[""] * 20]:
         change = make_change(operation, {"_id": 1}, headers={"key": key})
-        ordering.set_key(_entry(change), expects_key=False)
+        ordering.set_key(_entry(change), lacks_key=False)
     assert caplog.text.count("has found no key") == warnings

@@ -38,8 +38,8 @@ export class Group {
   publications = new Map();
   /** @type {Map<string, Promise<Publication | null>>} */
   #lookedUp = new Map();
-  /** @type {string[]} */
-  #keyedSubjects = [];
+  /** @type {Publication[]} Those with partitions by a field. */
+  #keyed = [];
   #markersReadAt = { ms: 0, seq: 0 };
   #hasWarnedOfPartitions = false;
   /** 0 for a start from now, until the stream has answered. */
@@ -137,12 +137,15 @@ export class Group {
   }
 
   /**
-   * Say whether only order keys keep the changes of an event's collection in order.
+   * Say whether an event could be overtaken, because it predates the present order key.
    *
    * @param {Message} event
    */
-  expectsKey({ subject }) {
-    return this.#options.concurrency > 1 && this.#keyedSubjects.some((it) => covers(it, subject));
+  lacksKey({ subject, headers }) {
+    if (this.#options.concurrency === 1) return false;
+    return this.#keyed.some(
+      (it) => it.partitions?.field !== headers?.get("Mnc-Key-Field") && covers(it.subject, subject),
+    );
   }
 
   /**
@@ -227,8 +230,7 @@ export class Group {
    * @param {Map<string, Publication>} publications
    */
   #remember(state, publications) {
-    const keyed = [...publications.values()].filter((it) => it.hasOrderKeys);
-    this.#keyedSubjects = keyed.map((it) => it.subject);
+    this.#keyed = [...publications.values()].filter((it) => it.partitions?.field);
     this.#markersReadAt = { ms: now(), seq: state.lastSeq };
     this.streamState = state;
     this.publications = publications;
@@ -250,7 +252,7 @@ export class Group {
       "mnc.count": count = 1,
       "mnc.floor": floor,
     } = first.metadata;
-    this.partitions = new Partitions(pattern, Number(count));
+    this.partitions = new Partitions(pattern, Number(count), first.metadata["mnc.field"]);
     this.#checkFit(first.metadata);
     this.floorSeq = Number(floor ?? (first.consumerSeq ? 0 : this.streamState.lastSeq));
     this.#startSeq = first.config.opt_start_seq ?? 1;
@@ -276,8 +278,10 @@ export class Group {
       problem = `exists for another collection or list, ${noted["mnc.collection"]}`;
     } else if (this.partitions.count > 1 && this.#options.orderBy) {
       problem = "has partitions, across which `orderBy` can't keep an order";
-      if (this.#keyedSubjects.length) {
-        problem += " (without that option, it orders by the key in NATS_SUBJECT)";
+      if (this.partitions.field) {
+        problem =
+          `orders by the field ${this.partitions.field}, so remove \`orderBy\`; that option ` +
+          "can't be used while it has partitions";
       }
     } else return;
     throw new Error(
@@ -355,12 +359,10 @@ export class Group {
     if (!known) {
       return (await sample(api, defaults[0], 1)).length ? new Partitions(defaults[0], 1) : null;
     }
-    const { subject, partitions, hasOrderKeys } = known;
+    const { subject, partitions } = known;
     if (partitions && !this.#options.orderBy) {
       const events = await sample(api, subject, this.#startSeq);
-      const lacksKeys =
-        hasOrderKeys && events.some((it) => it.headers?.has("Mnc-Id") && !it.headers.has("Mnc-Key"));
-      if (!lacksKeys && events.every((event) => partitions.fit(event))) return partitions;
+      if (events.every((event) => partitions.fit(event))) return partitions;
     }
     return new Partitions(subject, 1);
   }
@@ -371,6 +373,7 @@ export class Group {
       "mnc.collection": this.#options.selection.text,
       "mnc.filter": this.partitions.pattern,
       "mnc.count": String(this.partitions.count),
+      ...(this.partitions.field ? { "mnc.field": this.partitions.field } : {}),
     };
   }
 
@@ -443,13 +446,13 @@ export class Group {
   /** @param {Api} api */
   async #checkSubjects(api) {
     const own = this.partitions;
-    for (const { subject, partitions, link, hasOrderKeys } of this.publications.values()) {
+    for (const { subject, partitions, link } of this.publications.values()) {
       let isSame;
       if (own.count === 1) {
         isSame = this.#options.selection.isSingle
           ? own.pattern === subject
           : own.pattern.split(" ").some((it) => covers(it, subject));
-        if (partitions && partitions.count > 1) this.#warnOfUnusedPartitions(hasOrderKeys);
+        if (partitions && partitions.count > 1) this.#warnOfUnusedPartitions(partitions);
       } else if (partitions) {
         isSame = isDeepStrictEqual(partitions, own);
       } else {
@@ -461,14 +464,14 @@ export class Group {
     }
   }
 
-  #warnOfUnusedPartitions(hasOrderKeys = false) {
+  /** @param {Partitions} partitions */
+  #warnOfUnusedPartitions({ field }) {
     if (this.#hasWarnedOfPartitions) return;
     this.#hasWarnedOfPartitions = true;
-    if (hasOrderKeys && this.#options.selection.isSingle) {
+    if (field && this.#options.selection.isSingle) {
       warn(
-        `only one replica of the worker ${this.name} works at a time, because it has \`orderBy\` ` +
-          "or started before the present partitions: to use them, remove that option, and run " +
-          "`mnc workers repartition`",
+        `only one replica of the worker ${this.name} works at a time, because it doesn't use the ` +
+          "present partitions: see docs/outbox.md#add-or-change-partitions",
       );
     } else if (this.#options.changesAtOnce === 1) {
       warn(

@@ -23,15 +23,14 @@ export class Ordering {
    * Order a document's change. If its key is unknown, only a barrier is safe.
    *
    * @param {Entry} entry
-   * @param {boolean} expectsKey
+   * @param {boolean} lacksKey
    */
-  setKey(entry, expectsKey) {
+  setKey(entry, lacksKey) {
     const [{ orderBy }, { headers }] = [this.#options, entry.message];
     const key = headers?.get("Mnc-Key");
     if (orderBy && !headers?.has("Mnc-Payload")) this.#call(entry);
-    else if (orderBy) entry.key = ""; // the payload isn't fetched yet
+    else if (orderBy || lacksKey) entry.key = ""; // a large payload isn't fetched yet
     else if (key) entry.orderKey = `$${entry.collection} ${key}`; // no collection's name has a $
-    else if (expectsKey) entry.key = ""; // the message is older than the partitions
   }
 
   /** @param {Entry} entry */

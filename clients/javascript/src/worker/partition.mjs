@@ -259,7 +259,7 @@ export class Partition {
     if (!collection || !selection.hasOperation(change)) {
       entry.state = "done";
       entry.key = String(seq);
-    } else if (entry.key) this.#replica.ordering.setKey(entry, this.#group.expectsKey(message));
+    } else if (entry.key) this.#replica.ordering.setKey(entry, this.#group.lacksKey(message));
     return entry;
   }
 

@@ -9,7 +9,6 @@
  * @property {Link} link Refers to the last event.
  * @property {boolean} omitsDocuments Whether an update may lack a document that exists.
  * @property {Partitions} [partitions]
- * @property {boolean} [hasOrderKeys] Whether the partitions are those of the header `Mnc-Key`.
  * @property {string} [exactSubject] The filter for the present events, if `subject` may match other
  *   collections too.
  * @property {string} [database]
@@ -52,10 +51,12 @@ export class Partitions {
     /**
      * @param {string} pattern The subject filter with `{partition}` in the partition's place.
      * @param {number} count
+     * @param {string} field The PATH of `{partition:N:PATH}`, whose value is in the header `Mnc-Key`.
      */
-    constructor(pattern: string, count: number);
+    constructor(pattern: string, count: number, field?: string);
     pattern: string;
     count: number;
+    field: string;
     /** The filter for events of the whole collection, such as drops and snapshot boundaries. */
     drops: string;
     /** @param {number | string} token */
@@ -84,10 +85,6 @@ export type Publication = {
      */
     omitsDocuments: boolean;
     partitions?: Partitions | undefined;
-    /**
-     * Whether the partitions are those of the header `Mnc-Key`.
-     */
-    hasOrderKeys?: boolean | undefined;
     /**
      * The filter for the present events, if `subject` may match other
      * collections too.

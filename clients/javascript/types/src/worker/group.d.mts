@@ -60,11 +60,11 @@ export class Group {
      */
     isForeign(change: DeliveredChange): boolean;
     /**
-     * Say whether only order keys keep the changes of an event's collection in order.
+     * Say whether an event could be overtaken, because it predates the present order key.
      *
      * @param {Message} event
      */
-    expectsKey({ subject }: Message): boolean;
+    lacksKey({ subject, headers }: Message): boolean;
     /**
      * Return how far an idle consumer has got, and the last event that it must have delivered.
      *

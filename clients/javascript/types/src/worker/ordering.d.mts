@@ -6,9 +6,9 @@ export class Ordering {
      * Order a document's change. If its key is unknown, only a barrier is safe.
      *
      * @param {Entry} entry
-     * @param {boolean} expectsKey
+     * @param {boolean} lacksKey
      */
-    setKey(entry: Entry, expectsKey: boolean): void;
+    setKey(entry: Entry, lacksKey: boolean): void;
     #private;
 }
 import type { Entry } from "./entry.mjs";
