@@ -29,6 +29,8 @@ _SETTINGS = {
 _MESSAGES, _KEYS = 50_000, 500
 _HANDLER_S, _CONCURRENCY, _REPLICAS = 0.05, 4, 4
 _MIN_RATIO = 3.5
+_WARM_UP_S = 2
+"""A replica is slower while it fills its windows."""
 
 
 class _Call(NamedTuple):
@@ -78,7 +80,9 @@ def _measure(journal: Path, replicas: int, seconds: float) -> tuple[float, float
         timeout_s=120,
         what=f"{replicas} replicas at work",
     )
-    waited_s, before = time.monotonic() - began_at_s, len(_calls(journal))
+    waited_s = time.monotonic() - began_at_s
+    time.sleep(_WARM_UP_S)
+    before = len(_calls(journal))
     time.sleep(seconds)
     first, *others = _calls(journal)[before:]
     return len(others) * 10**9 / (others[-1].ended_at_ns - first.ended_at_ns), waited_s
