@@ -16,7 +16,7 @@ from tests.conformance.services import TIMEOUT_S, Services, serve, start_stream,
 from tests.support.jetstream import publish_message
 from tests.support.nats_cluster import NatsCluster
 from tests.support.released import released_checkout
-from tests.support.soak import seeds
+from tests.support.soak import seeds, variants
 from tests.support.waiting import wait_until
 
 __all__ = ["serve", "start_stream", "unlinked"]
@@ -55,14 +55,18 @@ def _sending(outbox, **fields):
 
 
 def _assert_complete_and_in_order(service, sent):
-    """Allow repetitions, but no call before its key's earlier messages were handled."""
+    """Allow repetitions, but no call before its key's earlier messages were handled.
+
+    A batch may have several messages of a key, so there only the order of the results counts.
+    """
     service.wait(lambda it: len(it.handled()) == len(sent), "all messages")
     unhandled = defaultdict(set)
     for step in (steps := service.steps()):
         unhandled[step["document"]["order"]].add(step["sequence"])
     for step in steps:
         own = unhandled[step["document"]["order"]]
-        assert all(it >= step["sequence"] for it in own), (step, service.log)
+        if step["batch"] == 1 or step["step"] == "handled":
+            assert all(it >= step["sequence"] for it in own), (step, service.log)
         if step["step"] == "handled":
             own.discard(step["sequence"])
 
@@ -75,15 +79,16 @@ def _wait_at_work(service, *replicas):
 
 
 @pytest.mark.timeout(400)
-@pytest.mark.parametrize("seed", seeds(1, soak=10))
+@pytest.mark.parametrize("seed", seeds(1, soak=5))
+@pytest.mark.parametrize("batch_size", [0, *variants(5)])
 def test_keys_stay_in_order_while_replicas_in_all_languages_are_added_killed_and_removed(
-    seed, start_own_nats, deploy, serve, worker_programs
+    seed, batch_size, start_own_nats, deploy, serve, worker_programs
 ):
     cluster = NatsCluster(start_own_nats)
     settings = {"NATS_STREAM_NAME": "cs", "NATS_STREAM_REPLICAS": "3", **_OUTBOX, **_subject(6)}
     deployment = deploy(nats_server=cluster, collections=["users"], make_stream=False, **settings)
     deployment.start_ready()
-    options = {"concurrency": 4, "batchSize": 5 * (seed % 2), "ackWaitMs": 10_000}
+    options = {"concurrency": 4, "batchSize": batch_size, "ackWaitMs": 10_000}
     service = serve(cluster.server("n1"), replicas=0, **options)[0]
     programs = [*worker_programs.values()]
 
