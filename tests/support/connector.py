@@ -89,7 +89,11 @@ class ConnectorProcess:
             assert lines or self.is_alive, f"the connector ended: {self.said()}"
             return lines
 
-        return wait_until(logged, timeout_s=timeout_s, what=f"the log line {event}")
+        try:
+            return wait_until(logged, timeout_s=timeout_s, what=f"the log line {event}")
+        except AssertionError as error:
+            error.add_note(f"its output ends with {self.said()[-2000:]!r}")
+            raise
 
     def get(self, path):
         answer = HTTP.get(f"http://127.0.0.1:{self._wait_started()}{path}")

@@ -3,7 +3,6 @@
 import asyncio
 import json
 import time
-from types import SimpleNamespace
 
 import nats
 from tests.conformance.harness import consume
@@ -52,7 +51,14 @@ def test_a_healthy_replica_reads_its_marker_with_one_request_and_notices_new_sub
         nats_server=cluster, collections=["users", "orders"], make_stream=False, **settings
     )
     connector = deployment.start_ready()
-    services = serve(cluster.server("n1")).pull(SimpleNamespace(nats=cluster))
+    services = serve(cluster.server("n1"))
+
+    def has_started(service):
+        """A replica pulls at once, but calls its handler only after it has asked the leader."""
+        deployment.db.users.insert_one({})  # an earlier change may have expired
+        return service.handled()
+
+    services.wait(has_started, "a change")
     began_at_s, url = time.monotonic(), cluster.server("n1").url
     requests = run_asyncio(_next_consumer_requests(url, deployment.db.orders, 3 * len(services)))
     assert not any("action" in it for it in requests)

@@ -82,7 +82,7 @@ def _wait_at_work(service, *replicas):
 @pytest.mark.parametrize("seed", seeds(1, soak=5))
 @pytest.mark.parametrize("batch_size", [0, *variants(5)])
 def test_keys_stay_in_order_while_replicas_in_all_languages_are_added_killed_and_removed(
-    seed, batch_size, start_own_nats, deploy, serve, worker_programs
+    *, seed, batch_size, start_own_nats, deploy, serve, worker_programs
 ):
     cluster = NatsCluster(start_own_nats)
     settings = {"NATS_STREAM_NAME": "cs", "NATS_STREAM_REPLICAS": "3", **_OUTBOX, **_subject(6)}
