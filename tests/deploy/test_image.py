@@ -36,7 +36,11 @@ def start(engine):
         settings |= {"HTTP_HOST": "127.0.0.1", "HTTP_PORT": str(free_port())}
         variables = [f"--env={variable}" for variable in {**deployment.settings, **settings}]
         options = [f"--name={name}", f"--volume={name}:/var/lib/mnc", *variables, *options]
-        return deployment.start(command=engine.running(*options, IMAGE), **settings)
+        connector = deployment.start(command=engine.running(*options, IMAGE), **settings)
+        # On a busy machine, all containers together get the CPU share of one server. So three that
+        # start at once each take three times as long.
+        connector.wait_for_log("service.started")
+        return connector
 
     yield start
     for name in names:
