@@ -3,6 +3,7 @@
 import pytest
 
 from mnc.cli.up_settings import UpSettings
+from mnc.errors import ConfigError
 
 _FILE = """
 mongo_uri = "mongodb://app:${PASSWORD}@db.invalid/shop"
@@ -59,3 +60,10 @@ def test_an_unset_variable_is_named_if_it_matters_on_the_embedded_servers(tmp_pa
     chosen = UpSettings(file=file, database=None, collections=(), defaults={})
     for warning, ending in zip(chosen.warnings, expected, strict=True):
         assert warning.endswith(ending)
+
+
+def test_an_unset_variable_is_the_reason_why_its_setting_is_invalid(tmp_path):
+    """The field's own rule would advise removing the $, which would publish the secret field."""
+    (file := tmp_path / "mnc.toml").write_text('mongo_exclude_fields = ["${UNSET}"]')
+    with pytest.raises(ConfigError, match="UNSET is not set"):
+        UpSettings(file=file, database=None, collections=(), defaults={}).load()
