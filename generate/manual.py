@@ -46,7 +46,7 @@ def _setting(row: SettingDescription) -> str:
 def _with_code_spans(text: str) -> str:
     """Format the names of settings and `{placeholders}` as code."""
     names = "|".join(row.name for row in setting_descriptions())
-    return re.sub(rf"(?<!`)(\b(?:{names})\b|(?:\{{\w+(?::\w+)?\}}\.?)+)", r"`\1`", text)
+    return re.sub(rf"(?<!`)(\b(?:{names})\b|(?:\{{\w+(?::\w+)*\}}\.?)+)", r"`\1`", text)
 
 
 def _metrics() -> Iterator[str]:
