@@ -338,7 +338,7 @@ def test_the_manuals_sql_shows_arrays_as_rows_and_keeps_deleted_documents(make_w
     world = make_world(collections=["orders"], NATS_PAYLOAD="event")
     orders = world.deployment.db["orders"]
     mixed = [{"sku": "a", "price": Decimal128("1.5")}, {"sku": "b", "price": "free"}, 7, None, []]
-    values = (mixed, [{"sku": "c"}], [], None, "a\0b", {"sku": "lone"})
+    values = (mixed, [{"sku": 3}], [], None, "a\0b", {"sku": "lone"})
     orders.insert_many([*({"_id": key, "items": it} for key, it in enumerate(values)), {"_id": 6}])
     world.deployment.start_ready()
     sink = world.sink("orders")
@@ -352,9 +352,9 @@ def test_the_manuals_sql_shows_arrays_as_rows_and_keeps_deleted_documents(make_w
         world.wait_for_rows("table order_items order by 1, 2", items)
 
     unfit = [(0, number, None, None) for number in (3, 4, 5)]
-    expect([(0, 1, "a", 1.5), (0, 2, "b", None), *unfit, (1, 1, "c", None)], deleted=[])
+    expect([(0, 1, "a", 1.5), (0, 2, "b", None), *unfit, (1, 1, "3", None)], deleted=[])
     orders.update_one({"_id": 0}, {"$set": {"items": [{"sku": "d", "price": 2}]}})
-    expect([(0, 1, "d", 2), (1, 1, "c", None)], deleted=[])
+    expect([(0, 1, "d", 2), (1, 1, "3", None)], deleted=[])
     orders.delete_many({"_id": {"$in": [1, 2]}})
     expect([(0, 1, "d", 2)], deleted=[1, 2])
 

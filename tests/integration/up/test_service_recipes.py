@@ -59,11 +59,14 @@ def test_each_worker_retries_its_own_changes_past_one_that_still_fails(store):
             service.store(change, ValueError(change.payload))
     handled = []
 
-    async def handle(change):
+    def handle(change):
         handled.append(change.document["email"])
 
-    for service in services:
-        assert run_asyncio(service.retry_failed(handle)) == 1
+    async def handle_async(change):
+        handle(change)
+
+    for service, handler in zip(services, (handle, handle_async), strict=True):
+        assert run_asyncio(service.retry_failed(handler)) == 1
     assert handled == ["large", "small"] * 2
     assert [it["error"] for it in store.failed.find()] == ["KeyError('email')"] * 2
     assert store.failed.files.count_documents({}) == 2
