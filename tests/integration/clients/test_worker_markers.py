@@ -54,10 +54,10 @@ def test_a_healthy_replica_reads_its_marker_with_one_request_and_notices_new_sub
     services = serve(cluster.server("n1"))
 
     def has_started(service):
-        """A replica pulls at once, but calls its handler only after it has asked the leader."""
         deployment.db.users.insert_one({})  # an earlier change may have expired
         return service.handled()
 
+    # A replica pulls at once, but calls its handler only after it has asked the stream's leader.
     services.wait(has_started, "a change")
     began_at_s, url = time.monotonic(), cluster.server("n1").url
     requests = run_asyncio(_next_consumer_requests(url, deployment.db.orders, 3 * len(services)))
