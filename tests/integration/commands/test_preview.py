@@ -46,6 +46,18 @@ def test_preview_shows_documents_as_messages_without_publishing_them(settings, u
     assert info["error"]["code"] == 404
 
 
+@pytest.mark.parametrize(
+    ("name", "value", "effect"),
+    [
+        ("NATS_PAYLOAD", "field:bdoy", "their payloads are empty"),
+        ("NATS_SUBJECT", "{stream}.{collection}.{partition:8:kye}", "all get the value k:null"),
+    ],
+)
+def test_preview_says_what_a_misspelt_field_does_to_an_outbox(settings, users, name, value, effect):
+    found = run_mnc("preview", env=settings | {"MONGO_WATCH_OPERATIONS": "insert", name: value})
+    assert effect in found.stderr
+
+
 @pytest.mark.parametrize(("value", "shown"), [("Zoë: {", "Zoë: {"), (b"\xff", "\ufffd")])
 def test_preview_shows_a_payload_that_is_not_json_as_text(settings, users, value, shown):
     """With `NATS_PAYLOAD=field:name`, the payload is a field's raw string or bytes."""
