@@ -51,3 +51,26 @@ def test_required_pre_images_are_unused_unless_a_setting_reads_them(section, is_
         collections=[{"match": "orders", **section}],
     )
     assert ("discards them" in str(idle_settings(settings))) == is_unused
+
+
+@pytest.mark.parametrize(
+    ("section", "remedy"),
+    [
+        ({}, "{partition:8:key}"),
+        ({"nats_header_fields": "order.id:Key"}, "{partition:8:order.id}"),
+        ({"nats_header_fields": "_id:key"}, None),
+        ({"nats_header_fields": "type"}, None),
+        ({"nats_subject": "{stream}.{collection}.{partition:8:key}"}, None),
+        ({"nats_subject": "{stream}.{collection}.{id}"}, None),
+        ({"mongo_watch_operations": "insert,replace"}, None),
+    ],
+)
+def test_an_outboxs_key_is_unused_if_its_partitions_are_those_of_documents(section, remedy):
+    """Without `:key`, the guide's worker would handle an order's messages in any order."""
+    settings = watching(
+        "outbox",
+        nats_subject="{stream}.{collection}.{partition:8}",
+        nats_header_fields="type,key",
+        collections=[{"match": "outbox", "mongo_watch_operations": "insert", **section}],
+    )
+    assert [remedy in it.remedy for it in idle_settings(settings)] == ([True] if remedy else [])
