@@ -12,6 +12,7 @@ import json
 import os
 import re
 from contextlib import closing
+from datetime import UTC, datetime
 
 import httpx
 from prometheus_client.parser import text_string_to_metric_families
@@ -86,8 +87,11 @@ class Scenario:
     def play(self):
         self._use_commands_before_the_start()
         self._start()
+        started_at = datetime.now(UTC)
         self._write()
         self._read_the_stream()
+        # The later rewinds by a second may have nothing to publish, and then log nothing.
+        self._deployment.run("rewind", "movies", "--to", f"{started_at:%FT%TZ}")
         self._make_requests()
         for instance in self._instances:
             self._ask(instance)
