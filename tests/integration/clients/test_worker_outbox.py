@@ -289,3 +289,11 @@ def test_a_message_that_cannot_be_decoded_fails_like_any_change(unlinked, serve)
 def test_a_worker_warns_if_order_by_never_finds_a_key(unlinked, serve):
     unlinked.publish(*({"_id": it, "order": ""} for it in range(5)))
     serve(unlinked.nats, orders=True, concurrency=4).reach_log("has found no key")
+
+
+def test_the_log_and_the_check_warn_if_an_outboxs_partitions_ignore_its_key(start_stream):
+    subject = "{stream}.{collection}.{partition:4}"
+    stream = start_stream(**_OUTBOX, NATS_SUBJECT=subject, NATS_HEADER_FIELDS="key")
+    remedy = "use {partition:4:key}"
+    wait_until(lambda: remedy in str(stream.connector.log("settings.misread")), what="the warning")
+    assert remedy in stream.deployment.run("check").stdout
