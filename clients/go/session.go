@@ -305,6 +305,7 @@ func (c *consumer) request(ctx context.Context, batch int, wait time.Duration, m
 	if maxBytes == 0 {
 		timeout = largeMessageTimeout
 	}
+	deliveredBytes := 0
 	receive := func(reply *nats.Msg) (bool, error) {
 		if reply.Reply == "" {
 			// The server has ended the pull, and says how many messages it didn't send.
@@ -317,7 +318,9 @@ func (c *consumer) request(ctx context.Context, batch int, wait time.Duration, m
 		c.delivered++
 		next, err := toMessage(reply, c.delivered)
 		messages = append(messages, next)
-		return len(messages) == batch, err
+		deliveredBytes += reply.Size()
+		// No status follows if the messages have exactly maxBytes.
+		return len(messages) == batch || deliveredBytes == maxBytes, err
 	}
 	for _, pause := range []time.Duration{20 * time.Millisecond, 100 * time.Millisecond, 0} {
 		err = c.api.exchange(ctx, verb, request, timeout, receive)

@@ -7,11 +7,11 @@ import math
 from io import BytesIO
 
 import trio
-from nats.aio.msg import Msg
 from tests.fakes.faults import one_millisecond
 from tests.fakes.nats_server import MAX_PAYLOAD_BYTES, read_message
 
 from mnc.nats.connection.session import NatsSession
+from mnc.nats.connection.subscriptions import SizedMsg
 
 _RECONNECT_S = 0.25
 
@@ -98,7 +98,7 @@ class _Connection:
         """Pass messages to their subscribers, until the connection is closed."""
         async for subscription, it in self._received:
             if receive := self.subscriptions.get(subscription):
-                receive(Msg(None, it.subject, it.reply, it.payload, dict(it.headers) or None))
+                receive(SizedMsg(None, it.subject, it.reply, it.payload, dict(it.headers) or None))
 
     def close(self, *, delivers=math.inf):
         if self._is_open:

@@ -61,6 +61,10 @@ class Connection:
         self._input.close()
         self._socket.close()
 
+    def subscribe(self, subject):
+        """Receive the messages of one more subject."""
+        self._send(f"SUB {subject} 2\r\n".encode())
+
     def publish(self, subject, payload, headers=None):
         """Send a request, which is answered with messages."""
         lines = "".join(f"{name}: {value}\r\n" for name, value in (headers or {}).items())

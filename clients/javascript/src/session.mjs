@@ -511,6 +511,7 @@ export class Consumer {
     /** @type {Message[]} */
     const messages = [];
     let status = "";
+    let deliveredBytes = 0;
     const receive = (/** @type {Reply} */ reply) => {
       if (!reply.reply) {
         // The server has ended the pull, and says how many messages it didn't send.
@@ -519,7 +520,10 @@ export class Consumer {
         if (unsent + messages.length === batch) return true;
         throw new UnavailableError(status || "a pull was cut short");
       }
-      return messages.push(toMessage(reply, ++this.#delivered)) === batch;
+      messages.push(toMessage(reply, ++this.#delivered));
+      deliveredBytes += sizeOf(reply);
+      // No status follows if the messages have exactly `maxBytes`.
+      return messages.length === batch || deliveredBytes === maxBytes;
     };
     for (const pausesMs = [20, 100]; ;) {
       try {
@@ -572,5 +576,7 @@ export function statusListeners(connection) {
 
 /** @param {any} connection With the options, which NatsConnection doesn't declare. */
 const newInbox = (connection) => `${connection.options?.inboxPrefix ?? "_INBOX"}.${uniqueName()}`;
+/** @param {any} reply With its size on the wire, which the type of a message doesn't declare. */
+const sizeOf = (reply) => reply.size?.() ?? NaN;
 const uniqueName = () => randomBytes(11).toString("hex");
 export const newConsumerName = () => `mnc-${uniqueName()}`;

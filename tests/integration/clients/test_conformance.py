@@ -42,6 +42,7 @@ from tests.support.jetstream import (
 )
 from tests.support.nats_cluster import NatsCluster
 from tests.support.nats_reader import request
+from tests.support.pulls import publish_exact_pull, recorded_pulls
 from tests.support.servers import OLD_SERVERS
 from tests.support.soak import variants
 from tests.support.waiting import wait_until
@@ -56,6 +57,7 @@ __all__ = [
 _ROOT = Path(__file__).parents[3]
 _OPERATIONS = "insert,update,replace,delete,drop,createIndexes,snapshotBegin,snapshotEnd"
 _LARGE = "x" * 1_200_000
+_FIRST_PULL_BYTES = 128 * 1024
 
 
 @pytest.fixture
@@ -515,6 +517,28 @@ def test_a_batch_cut_short_by_its_size_limit_has_the_position_of_its_last_messag
     positions = consume(unlinked.nats).read(1).expect("id", [1]).kill()
     unlinked.insert([3])
     consume(unlinked.nats, positions).run().expect("id", [2, 3])
+
+
+@pytest.mark.parametrize("headers", [None, {"Mnc-Id": "é", "Empty": ""}], ids=["bare", "headers"])
+def test_a_pull_that_uses_up_its_bytes_exactly_is_complete(headers, unlinked, consume):
+    """NATS ends such a pull without a status. A timeout would only lead to the same pull again."""
+    url = unlinked.nats.url
+    subjects = publish_exact_pull(url, _FIRST_PULL_BYTES, consumer_name_length=26, headers=headers)
+    with recorded_pulls(url) as pulls:
+        consumers = consume(unlinked.nats, subject="cs.users.>").run().expect("subject", subjects)
+    first_pulls = dict(reversed(pulls))
+    assert [(len(name), it["max_bytes"]) for name, it in first_pulls.items()] == [
+        (26, _FIRST_PULL_BYTES)
+    ] * len(consumers)
+
+
+def test_a_pull_that_uses_up_its_bytes_with_a_repeated_header_is_no_dead_end(unlinked, consume):
+    """nats-py keeps one value of a header, and mnc 0.3.0 could store `traceparent` twice."""
+    headers = {"traceparent": "00-1-2-01\r\ntraceparent: 00-3-4-01"}
+    subjects = publish_exact_pull(
+        unlinked.nats.url, _FIRST_PULL_BYTES, consumer_name_length=26, headers=headers
+    )
+    consume(unlinked.nats, subject="cs.users.>").run().expect("subject", subjects)
 
 
 def test_a_message_that_never_reaches_the_client_is_fetched_again(unlinked, consume):

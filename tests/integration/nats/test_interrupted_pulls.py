@@ -1,7 +1,8 @@
-"""`StreamFollower` reads to the stream's end, even if NATS says "no messages" too early.
+"""`StreamFollower` reads to the stream's end, even if a pull's final status is early or missing.
 
-nats-server 2.15.1 does so if a consumer's inactivity timer fires during a pull request. A test
-can't choose that moment, so these tests shorten a request and add the status themselves.
+nats-server 2.15.1 says "no messages" too early if a consumer's inactivity timer fires during a pull
+request. A test can't choose that moment, so these tests shorten a request and add the status
+themselves.
 """
 
 from itertools import count
@@ -10,6 +11,7 @@ import pytest
 import trio
 from nats.aio.msg import Msg
 from tests.support.jetstream import ask_jetstream, create_stream, publish_message
+from tests.support.pulls import publish_exact_pull, recorded_pulls
 
 from mnc.config import NatsSecurity
 from mnc.model import StreamSeq
@@ -101,3 +103,18 @@ async def test_a_follower_reaches_the_end_if_its_pending_messages_were_purged(nu
     assert len(await follower.next_batch()) == 4
     ask_jetstream(url, "STREAM.PURGE.cs")
     assert await _read_to_end(follower) == []
+
+
+@pytest.mark.parametrize("headers", [None, {"a": " é\r\na:2"}], ids=["bare", "untidy headers"])
+async def test_a_follower_continues_after_a_pull_that_uses_up_its_bytes_exactly(
+    nursery, start_own_nats, headers
+):
+    """NATS ends such a pull without a status."""
+    url, max_bytes = start_own_nats().url, 256 * 1024
+    create_stream(url, "cs")
+    publish_exact_pull(url, max_bytes, consumer_name_length=8, headers=headers)
+    with recorded_pulls(url) as pulls:
+        follower = await _follower(nursery, url, until_now=True)
+        assert await _read_to_end(follower) == [4, 5, 6]
+    name, first = pulls[0]
+    assert (len(name), first["batch"], first["max_bytes"]) == (8, 3, max_bytes)

@@ -121,14 +121,16 @@ def test_an_older_sink_release_and_the_current_version_can_take_over_each_others
 
 @pytest.mark.parametrize("commit", EACH_RELEASE)
 def test_an_older_sink_release_and_the_current_version_finish_each_others_snapshots(
-    make_world, commit
+    make_world, start_own_nats, commit
 ):
     """The Postgres sink is killed halfway through a snapshot, and another version takes over.
 
     Older versions rewrite every row, and then delete the rows that the snapshot didn't write. The
     current version skips unchanged rows, and an older successor must not delete those.
     """
-    world, old_env = make_world(), released_version(commit)
+    # A sink before 1.4 stalls if its backlog fills a pull to the byte, so these pulls stay smaller.
+    nats = start_own_nats(extra_config="jetstream { limits { max_request_batch: 100 } }")
+    world, old_env = make_world(nats_server=nats), released_version(commit)
     world.users.insert_many({"_id": number} for number in range(2500))
     world.deployment.start_ready()
     active = world.sink("users")

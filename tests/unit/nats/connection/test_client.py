@@ -7,6 +7,7 @@ import socket
 from contextlib import suppress
 from functools import partial
 from itertools import pairwise
+from operator import attrgetter
 from urllib.parse import urlparse
 
 import nats.errors
@@ -150,7 +151,8 @@ async def _received(pieces):
     await subscriptions.apply(client)
     for piece in pieces:
         await client.receive(piece)
-    return [(each.subject, each.reply, each.data, each.headers) for each in came], client.parsed
+    fields = attrgetter("subject", "reply", "data", "headers", "size_bytes")
+    return list(map(fields, came)), client.parsed
 
 
 _MESSAGES = st.tuples(
@@ -183,7 +185,8 @@ def test_every_message_arrives_once_and_in_order(parts, cuts):
         payload, reply, has_headers = part
         data += _written(number, payload, reply, has_headers)
         headers = {"Kind": "x"} if has_headers else None
-        wanted.append((f"s.{number}", reply.decode(), payload, headers))
+        size_bytes = len(f"s.{number}") + len(reply + has_headers * _HEADERS + payload)
+        wanted.append((f"s.{number}", reply.decode(), payload, headers, size_bytes))
     places = sorted({0, len(data), *(cut for cut in cuts if cut < len(data))})
 
     came, _ = run_asyncio(_received([data[begin:end] for begin, end in pairwise(places)]))
