@@ -17,6 +17,7 @@ from mnc.model import StreamSeq
 from mnc.nats.connection.client import PatchedClient
 from mnc.nats.connection.failures import WRONG_STREAM
 from mnc.nats.connection.stream_api import StreamApi
+from mnc.nats.connection.subscriptions import SizedMsg
 from mnc.nats.read.tail import StreamFollower
 from mnc.nats.stream import JetStream
 
@@ -152,7 +153,7 @@ class _Refusing:
 
     def send_now(self, _):
         headers = {"Status": "409", "Description": self._refusal}
-        self._receive(Msg(Client(), headers=headers))
+        self._receive(SizedMsg(Client(), headers=headers))
 
 
 @pytest.mark.parametrize("refusal", ["Exceeded MaxRequestExpires of 1ms", "Consumer Deleted", ""])

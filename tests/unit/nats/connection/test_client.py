@@ -208,7 +208,8 @@ def test_the_status_line_of_a_message_is_delivered_as_headers():
     status = b"NATS/1.0 404 No Messages\r\n\r\n"
     line = b"HMSG s 1 %d %d\r\n" % (len(status), len(status))
     came, _ = run_asyncio(_received([line + status + b"\r\n"]))
-    assert came == [("s", "", b"", {"Status": "404", "Description": "No Messages"})]
+    headers = {"Status": "404", "Description": "No Messages"}
+    assert came == [("s", "", b"", headers, len(b"s" + status))]
 
 
 def test_an_exception_in_a_subscription_callback_does_not_stop_reading():
