@@ -149,12 +149,14 @@ class ShardedCluster:
     def remove_shard(self):
         """Remove the last shard, after its documents have moved to the first one."""
         last = self.shards[-1]
-        self._client.admin.command("removeShard", last.name)  # the balancer begins to move them
-        for database in self._client.config.databases.find({"primary": last.name}):
-            self.move_primary(database["_id"])
 
         def is_removed():
-            return self._client.admin.command("removeShard", last.name)["state"] == "completed"
+            # The first call starts the balancer's work, unless the test has. Any call may be the
+            # one that completes the removal, and another after that fails.
+            reply = self._client.admin.command("removeShard", last.name)
+            for database in self._client.config.databases.find({"primary": last.name}):
+                self.move_primary(database["_id"])
+            return reply["state"] == "completed"
 
         wait_until(is_removed, timeout_s=_DRAIN_S, what=f"{last.name} to be removed")
         return last
