@@ -11,9 +11,9 @@ class _Collections:
         self._paths = {"_id", *paths}
         self.queries = 0
 
-    async def ask_source(self, has, path):
+    async def ask_source(self, has_any, paths):
         self.queries += 1
-        return path in self._paths
+        return not self._paths.isdisjoint(paths)
 
 
 def _namespaces(count):
@@ -38,3 +38,11 @@ async def test_checking_whether_a_hidden_field_exists_takes_a_bounded_number_of_
     collections = _Collections()
     await find_fields(collections, dict.fromkeys(_namespaces(1000), ("pasword",)))
     assert collections.queries == 40
+
+
+async def test_thousands_of_absent_fields_do_not_take_a_query_each():
+    """A query for each would outlast `mnc check --timeout`, especially over a distance."""
+    collections, paths = _Collections("field1234"), [f"field{number}" for number in range(3000)]
+    found = await find_fields(collections, dict.fromkeys(_namespaces(1), paths))
+    assert found == {it: it == "field1234" for it in paths}
+    assert collections.queries < 30
