@@ -151,8 +151,8 @@ class ShardedCluster:
         last = self.shards[-1]
 
         def is_removed():
-            # The first call starts the balancer's work, unless the test has. Any call may be the
-            # one that completes the removal, and another after that fails.
+            # The shard may have drained already, so even the first `removeShard` can complete the
+            # removal. A further one would fail with ShardNotFound.
             reply = self._client.admin.command("removeShard", last.name)
             for database in self._client.config.databases.find({"primary": last.name}):
                 self.move_primary(database["_id"])

@@ -46,3 +46,11 @@ async def test_thousands_of_absent_fields_do_not_take_a_query_each():
     found = await find_fields(collections, dict.fromkeys(_namespaces(1), paths))
     assert found == {it: it == "field1234" for it in paths}
     assert collections.queries < 30
+
+
+async def test_fields_that_all_exist_take_one_query_each():
+    """That is the usual case. One further query checks that the collection has documents."""
+    paths = [f"field{number}" for number in range(6)]
+    collections = _Collections(*paths)
+    await find_fields(collections, dict.fromkeys(_namespaces(1), paths))
+    assert collections.queries == 1 + len(paths)
