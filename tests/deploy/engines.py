@@ -5,8 +5,6 @@ import os
 import re
 import shutil
 import subprocess
-import tempfile
-from pathlib import Path
 
 from tests.deploy.checkout import ROOT, dockerfile, output_of
 from tests.support.missing import skip_or_fail
@@ -31,13 +29,13 @@ class Engine:
     """A Docker-compatible CLI. Creating an instance builds the image."""
 
     def __init__(self, folder):
-        """Choose an engine, or skip the test. podman's settings are written to `folder`."""
+        """Choose an engine, or skip the test. podman gets `folder`, which workers may share."""
         # Passed explicitly, because a connector's process doesn't inherit the environment.
         variables = [f"{name}={os.environ.get(name, '')}" for name in ("HOME", "DOCKER_HOST")]
         self._command = ["env", *variables, "docker"]
         self._run = ["run", "--rm", "--network=host", "--read-only"]
         # Serialise the builds, so that a second pytest worker gets every layer from the cache.
-        with (Path(tempfile.gettempdir()) / "mnc-test-image.lock").open("w") as lock:
+        with (folder / "build.lock").open("w") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)
             if not self.succeeds("info"):
                 self._use_podman(folder)
@@ -61,11 +59,14 @@ class Engine:
         if os.geteuid() != 0 or not shutil.which("podman") or not shutil.which("mmdebstrap"):
             skip_or_fail("there is no Docker, and podman needs root and mmdebstrap")
         settings = home / ".config" / "containers"
-        settings.mkdir(parents=True)
-        for name, text in _PODMAN_SETTINGS.items():
-            (settings / name).write_text(text)
+        if not settings.exists():
+            settings.mkdir(parents=True)
+            for name, text in _PODMAN_SETTINGS.items():
+                (settings / name).write_text(text)
         variables = [f"HOME={home}", "BUILDAH_FORMAT=docker", "PODMAN_IGNORE_CGROUPSV1_WARNING=1"]
-        self._command = ["env", *variables, "podman"]
+        # Not in /var, where a busy disk delays the dozens of fsync calls for each container.
+        storage = [f"--{option}={home / option}" for option in ("root", "runroot", "tmpdir")]
+        self._command = ["env", *variables, "podman", *storage]
         self._run += ["--read-only-tmpfs=false"]  # as with Docker
         if not self.succeeds("image", "exists", base_image()):
             self._make_base_image(home / "base.tar")

@@ -23,8 +23,11 @@ def _health_check():
 
 
 @pytest.fixture(scope="module")
-def engine(tmp_path_factory):
-    return Engine(tmp_path_factory.mktemp("engine"))
+def engine(tmp_path_factory, worker_id):
+    own = tmp_path_factory.getbasetemp()
+    folder = (own if worker_id == "master" else own.parent) / "engine"
+    folder.mkdir(exist_ok=True)
+    return Engine(folder)
 
 
 @pytest.fixture
