@@ -92,6 +92,9 @@ def test_jest_loads_the_client_by_default_and_through_babel(project):
 
 
 _WITH_FIXTURE = """
+// mnc closes a connection after two idle seconds, and a busy machine may delay a request longer.
+jest.spyOn(globalThis, "fetch").mockRejectedValueOnce(new TypeError("fetch failed"));
+
 test("both servers answer, and the orders have pre-images", async () => {
   await (await require("@nats-io/transport-node").connect({ servers: urls.NATS })).close();
   const client = new (require("mongodb").MongoClient)(urls.MongoDB);
