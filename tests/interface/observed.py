@@ -18,6 +18,7 @@ import httpx
 from prometheus_client.parser import text_string_to_metric_families
 from tests.interface.record import Interface
 from tests.support.forked import PipedProcess, run_mnc
+from tests.support.http_client import HTTP_OPTIONS
 from tests.support.jetstream import change_stream
 from tests.support.waiting import wait_until
 
@@ -176,7 +177,7 @@ class Scenario:
             lambda: instance.get("/page.json?after=0").json()["events"]["new"], what="events"
         )
         with httpx.Client(
-            base_url=url, headers={"Sec-Fetch-Site": "same-origin"}, trust_env=False, timeout=30
+            base_url=url, headers={"Sec-Fetch-Site": "same-origin"}, **HTTP_OPTIONS
         ) as client:
             self._note_http(client.post("/sign-in", json={"token": "wrong"}), case="wrong token")
             self._note_http(client.post("/sign-in", json={"token": _ADMIN_TOKEN}))

@@ -6,6 +6,7 @@ from contextlib import contextmanager
 
 import pytest
 from tests.support.missing import require_program
+from tests.support.waiting import HANG_S
 
 _ONLY_THIS_MACHINE = "--host-resolver-rules=MAP * ~NOTFOUND , EXCLUDE 127.0.0.1"
 _TIMEOUT_S = 60.0
@@ -81,6 +82,7 @@ class Tab:
     async def _open(self, url, options):
         page = await self._chromium.new_page(**options)
         page.set_default_timeout(_PATIENCE_MS)
+        page.set_default_navigation_timeout(HANG_S * 1000)
         page.on("pageerror", self._note_error)
         page.on("console", self._note)
         await page.goto(url)

@@ -78,7 +78,7 @@ class SinkProcess:
         self._process.wait()
 
     def get(self, path):
-        return HTTP.get(f"http://127.0.0.1:{self.http_port}{path}", timeout=30)
+        return HTTP.get(f"http://127.0.0.1:{self.http_port}{path}")
 
     def metric(self, name, **labels):
         """Return the value of `mnc_postgres_<name>` with these labels, or None."""

@@ -2,6 +2,10 @@
 
 import time
 
+HANG_S = 30
+"""When to give up on an answer that is due at once. A busy machine stops processes for seconds, so
+only a test on virtual time can check how soon it comes."""
+
 _PAUSES_S = (0.02, 0.25)
 """The first and the longest pause between polls. Polling loads the server and the machine."""
 

@@ -7,7 +7,7 @@ from contextlib import ExitStack, suppress
 
 import pytest
 from tests.support.forked import run_mnc
-from tests.support.waiting import wait_until
+from tests.support.waiting import HANG_S, wait_until
 
 from mnc.cli import run
 
@@ -130,7 +130,8 @@ def test_an_invalid_http_response_causes_a_one_line_error_and_exit_code_1(
     serve_bytes, capfd, answer, problem
 ):
     """The command must not hang, even though the server keeps the connection open."""
-    assert run(["status", "--timeout", "2", "--url", serve_bytes(answer)]) == 1
+    timeout_s = 2 if problem == "doesn't answer" else HANG_S
+    assert run(["status", "--timeout", str(timeout_s), "--url", serve_bytes(answer)]) == 1
     out, err = capfd.readouterr()
     assert out == ""
     assert problem in err

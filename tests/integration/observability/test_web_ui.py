@@ -1,6 +1,7 @@
 """The HTTP API behind the web UI. `test_web_ui_in_browser.py` tests the rendering."""
 
 import httpx
+from tests.support.http_client import HTTP_OPTIONS
 from tests.support.waiting import wait_until
 
 _KEY = "a-token-for-tests"
@@ -15,7 +16,7 @@ def test_the_web_ui_api_lists_events_and_can_pause_and_resume_a_collection(deplo
     connector = deployment.start_ready(HTTP_ADMIN_TOKEN=_KEY)
     port = connector.wait_for_log("service.started")[0]["http_port"]
     own = {"Sec-Fetch-Site": "same-origin"}
-    with httpx.Client(base_url=f"http://127.0.0.1:{port}", headers=own, trust_env=False) as browser:
+    with httpx.Client(base_url=f"http://127.0.0.1:{port}", headers=own, **HTTP_OPTIONS) as browser:
 
         def events():
             return browser.get("/page.json?after=0").json()["events"]["new"]
@@ -53,7 +54,7 @@ def test_the_page_asks_before_it_sends_an_outbox_again_and_a_script_is_not_asked
     tab.answer_next_dialog(is_accepted=True)
     tab.click("Snapshot")
     connector.wait_for_log("snapshot.completed")
-    with httpx.Client(base_url=url, headers={"Origin": url}, trust_env=False) as script:
+    with httpx.Client(base_url=url, headers={"Origin": url}, **HTTP_OPTIONS) as script:
         script.post("/sign-in", json={"token": _KEY})
         assert (
             script.post("/actions", json={"action": "snapshot", "collection": outbox}).json() == {}

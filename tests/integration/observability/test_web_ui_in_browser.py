@@ -12,6 +12,7 @@ import pytest
 import trio
 from tests.fakes.values import worker_status
 from tests.stage.service.http.serving import FakeProbes, collection, start_server, stuck
+from tests.support.http_client import HTTP_OPTIONS
 from tests.support.waiting import wait_until
 
 from mnc.concurrency.cached_answer import CachedAnswer
@@ -150,7 +151,10 @@ def test_the_whole_diagnosis_of_a_worker_fits_on_a_phone(open_tab):
 
 def test_every_problem_links_to_a_runbook_that_the_instance_serves(open_tab):
     state = {"troubles": [as_trouble(Problem(Kind.CONSUMER_STUCK))]}
-    with serving(FakeProbes(state=state)) as url, httpx.Client(base_url=url) as client:
+    with (
+        serving(FakeProbes(state=state)) as url,
+        httpx.Client(base_url=url, **HTTP_OPTIONS) as client,
+    ):
         open_tab(url).sees("Runbook", within=f'a[href="{Kind.CONSUMER_STUCK.runbook}"]')
         for page, heading in {tuple(it.runbook.split("#")) for it in Kind}:
             assert f'id="{heading}"' in client.get(page).text

@@ -6,6 +6,7 @@ from urllib.parse import quote
 import httpx
 import pytest
 from tests.integration.published import stored_events, wait_for_events
+from tests.support.http_client import HTTP_OPTIONS
 from tests.support.jetstream import ask_jetstream, bucket_keys, read_messages
 from tests.support.waiting import wait_until
 
@@ -99,7 +100,7 @@ def test_mnc_works_with_extreme_but_valid_setting_values(
         wait_until(lambda: "config" in ask_jetstream(server.url, info), what="the notices")
     if token := settings.get("HTTP_ADMIN_TOKEN"):
         url, headers = connector.get("/").url.join("/sign-in"), {"Sec-Fetch-Site": "same-origin"}
-        assert httpx.post(url, json={"token": token}, headers=headers, trust_env=False).is_success
+        assert httpx.post(url, json={"token": token}, headers=headers, **HTTP_OPTIONS).is_success
     assert connector.reasons() == []
     assert connector.terminate() == 0
 

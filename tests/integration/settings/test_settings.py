@@ -13,6 +13,7 @@ import httpx
 import pytest
 from tests.integration.published import stored_events, wait_for_events
 from tests.support.deployment import TOKENS
+from tests.support.http_client import HTTP_OPTIONS
 from tests.support.jetstream import ask_jetstream, bucket_keys
 from tests.support.waiting import wait_until
 
@@ -165,7 +166,7 @@ def test_operators_can_sign_in_see_documents_and_get_notices(deploy):
         connector.get("/").url.join("/sign-in"),
         json={"token": _SECRET},
         headers={"Sec-Fetch-Site": "same-origin"},
-        trust_env=False,
+        **HTTP_OPTIONS,
     )
     assert signed_in.is_success
     notices = f"{deployment.stream}_notices"

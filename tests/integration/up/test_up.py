@@ -7,10 +7,10 @@ import signal
 import sys
 from contextlib import closing, contextmanager, suppress
 
-import httpx
 import pytest
 from pymongo import MongoClient
 from tests.support.forked import ForkedProcess, PipedProcess, run_mnc
+from tests.support.http_client import HTTP
 from tests.support.jetstream import count_events
 from tests.support.servers import has_ended
 from tests.support.waiting import wait_until
@@ -79,7 +79,7 @@ class _Up:
     def insert(self, document_id):
         """Insert a user, and return the ids of all events that are shown by then."""
         ready = self.place("HTTP") + "readyz"
-        wait_until(lambda: httpx.get(ready).is_success, timeout_s=_TIMEOUT_S, what="readiness")
+        wait_until(lambda: HTTP.get(ready).is_success, timeout_s=_TIMEOUT_S, what="readiness")
         with MongoClient(self.place("MongoDB")) as client:
             client.get_default_database()["users"].insert_one({"_id": document_id})
         return wait_until(self.inserted, timeout_s=_TIMEOUT_S, what="an event")
@@ -262,7 +262,7 @@ def test_up_keeps_publishing_after_its_terminal_is_closed(terminal, tmp_path):
     wait_until(lambda: "view.failed" in log.read_text(), timeout_s=_SOON_S, what="its failure")
 
     def published():
-        collections = httpx.get(f"{url.decode()}/status").json()["collections"]
+        collections = HTTP.get(f"{url.decode()}/status").json()["collections"]
         return sum(collection["events_published"] for collection in collections)
 
     before = published()

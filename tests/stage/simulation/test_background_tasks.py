@@ -30,6 +30,19 @@ async def test_the_status_of_each_instance_lists_the_stream_and_all_collections(
 
 
 @virtual_time
+async def test_the_status_takes_at_most_two_seconds_while_nats_is_silent():
+    """Operators need it most during an outage. It waits for the other instances and a stream."""
+    async with running_cluster(Setup()) as world:
+        instance = world.instances[0]
+        instance.stall(60)
+        began = trio.current_time()
+        status = await instance.service.probes.status()
+        assert trio.current_time() - began == pytest.approx(2)
+        others = {(it["state"], it["dead_letters"]) for it in status["other_collections"]}
+        assert others == {("unknown", None)}
+
+
+@virtual_time
 async def test_the_instances_of_a_cluster_share_one_heartbeat_record():
     """A cluster writes one heartbeat to MongoDB, and not one for each instance.
 

@@ -6,6 +6,7 @@ from math import sin
 
 import httpx
 import trio
+from tests.support.http_client import HTTP_OPTIONS
 
 from mnc.errors import SourceUnavailableError
 from mnc.service.http.app import build_app
@@ -102,6 +103,6 @@ async def start_server(nursery, app=None):
 
 
 async def is_alive(port):
-    async with httpx.AsyncClient(trust_env=False) as client:
+    async with httpx.AsyncClient(**HTTP_OPTIONS) as client:
         answer = await client.get(f"http://127.0.0.1:{port}/livez")
     return answer.status_code == httpx.codes.OK

@@ -15,11 +15,12 @@ from tests.stage.service.http.serving import (
     raise_down,
     start_server,
 )
+from tests.support.http_client import HTTP_OPTIONS
 
 from mnc.concurrency.cached_answer import CachedAnswer
 from mnc.model import Namespace
 from mnc.service.http.admin import Admin, Login
-from mnc.service.http.app import ask_servers, build_app, in_pieces
+from mnc.service.http.app import CHECK_DEADLINE_S, ask_servers, build_app, in_pieces
 
 PATHS = ("/", "/health", "/livez", "/readyz", "/metrics", "/status")
 
@@ -37,7 +38,7 @@ async def ask(probes, nursery, monkeypatch):
 
     async def request(path, method="GET"):
         with trio.fail_after(30):
-            async with httpx.AsyncClient(trust_env=False) as client:
+            async with httpx.AsyncClient(**HTTP_OPTIONS) as client:
                 answer = await client.request(method, f"http://127.0.0.1:{port}{path}")
         assert answer.headers["cache-control"] == "no-store"  # error responses included
         return answer
@@ -76,7 +77,7 @@ async def test_concurrent_health_requests_check_each_server_only_once(autojump_c
         await trio.sleep_forever()
 
     checks = {"a": hang, "b": hang, "c": answer_up}
-    health = CachedAnswer(partial(ask_servers, checks, deadline_s=2))
+    health = CachedAnswer(partial(ask_servers, checks, deadline_s=CHECK_DEADLINE_S))
     states = []
 
     async def ask():
@@ -252,7 +253,7 @@ async def ask_many(nursery):
 
     async def request(path, **options):
         with trio.fail_after(30):
-            async with httpx.AsyncClient(trust_env=False) as client:
+            async with httpx.AsyncClient(**HTTP_OPTIONS) as client:
                 return await client.get(f"http://127.0.0.1:{port}{path}", **options)
 
     return request
@@ -326,7 +327,7 @@ async def test_live_events_are_fetched_only_when_the_client_requests_them(nurser
     """
     events = CountingEvents()
     port = await start_server(nursery, build_app(FakeProbes(), events=events))
-    async with httpx.AsyncClient(trust_env=False) as client:
+    async with httpx.AsyncClient(**HTTP_OPTIONS) as client:
         for query, asked in (("", 0), ("?after=0", 1)):
             await client.get(f"http://127.0.0.1:{port}/page.json{query}")
             assert events.asked == asked
@@ -344,7 +345,7 @@ async def test_web_ui_requests_share_a_cached_status(nursery):
     """The status of the collections is computed once a second, not once for each request."""
     probes = CountingProbes()
     port = await start_server(nursery, build_app(probes))
-    async with httpx.AsyncClient(trust_env=False) as client:
+    async with httpx.AsyncClient(**HTTP_OPTIONS) as client:
         for _ in range(10):
             await client.get(f"http://127.0.0.1:{port}/page.json")
     assert probes.reads <= 2
@@ -380,7 +381,7 @@ async def client(actions, nursery):
     )
     with trio.fail_after(20):
         async with httpx.AsyncClient(
-            trust_env=False, base_url=f"http://127.0.0.1:{port}", headers=OWN
+            base_url=f"http://127.0.0.1:{port}", headers=OWN, **HTTP_OPTIONS
         ) as client:
             yield client
 
@@ -441,7 +442,7 @@ async def test_invalid_admin_requests_are_rejected(client, body, status):
 async def test_admin_endpoints_are_disabled_without_an_admin_token(nursery):
     """`/actions` and `/sign-in` return 404, and the web UI offers no sign-in."""
     port = await start_server(nursery)
-    async with httpx.AsyncClient(trust_env=False, base_url=f"http://127.0.0.1:{port}") as client:
+    async with httpx.AsyncClient(base_url=f"http://127.0.0.1:{port}", **HTTP_OPTIONS) as client:
         assert (await client.post("/actions", json=PAUSE, headers=OWN)).status_code == 404
         assert (await client.post("/sign-in", json={}, headers=OWN)).status_code == 404
         assert (await client.get("/page.json")).json()["is_signed_in"] is None

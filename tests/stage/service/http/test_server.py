@@ -10,6 +10,7 @@ import pytest
 import trio
 from structlog.testing import capture_logs
 from tests.stage.service.http.serving import FakeProbes, is_alive, start_server
+from tests.support.http_client import HTTP_OPTIONS
 
 from mnc.errors import ConfigError
 from mnc.service.http import server
@@ -80,7 +81,7 @@ async def test_a_wildcard_address_listens_on_both_ipv4_and_ipv6(nursery, host):
     await nursery.start(server.serve, build_app(FakeProbes()), listening)
     hosts = ["127.0.0.1", *(["[::1]"] if _has_ipv6_loopback() else [])]
     with trio.fail_after(30):
-        async with httpx.AsyncClient(trust_env=False) as client:
+        async with httpx.AsyncClient(**HTTP_OPTIONS) as client:
             for address in hosts:
                 assert (await client.get(f"http://{address}:{port}/livez")).status_code == 200
 
