@@ -24,6 +24,7 @@ def _health_check():
 
 @pytest.fixture(scope="module")
 def engine(tmp_path_factory, worker_id):
+    """Give the workers of `pytest -n` one folder, so that podman builds the image only once."""
     own = tmp_path_factory.getbasetemp()
     folder = (own if worker_id == "master" else own.parent) / "engine"
     folder.mkdir(exist_ok=True)

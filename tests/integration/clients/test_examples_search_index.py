@@ -16,6 +16,7 @@ import pytest
 from bson import ObjectId, json_util
 from tests.conformance.harness import nats_config
 from tests.support.consumers import copy_clients, require_current_node, run_tool
+from tests.support.http_client import HTTP_OPTIONS
 from tests.support.jetstream import ask_jetstream, publish_message
 from tests.support.programs import install_meilisearch
 from tests.support.servers import login
@@ -77,8 +78,7 @@ def meilisearch(tmp_path):
         http = httpx.Client(
             headers={"Authorization": f"Bearer {_API_KEY}"},
             limits=httpx.Limits(max_keepalive_connections=0),
-            timeout=30,
-            trust_env=False,
+            **HTTP_OPTIONS,
         )
         instance = Meilisearch(tmp_path / "meilisearch", cleanup.enter_context(http))
         cleanup.callback(lambda: instance.server.kill())  # noqa: PLW0108 - a restart replaces it
@@ -205,7 +205,7 @@ def _gateway(meilisearch, failures):
             else:
                 url, headers = meilisearch.url + self.path, self.headers.items()
                 answer = httpx.request(
-                    self.command, url, headers=headers, content=body, timeout=30, trust_env=False
+                    self.command, url, headers=headers, content=body, **HTTP_OPTIONS
                 )
                 status, content = answer.status_code, answer.content
             self.send_response(status)

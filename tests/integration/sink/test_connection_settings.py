@@ -3,7 +3,6 @@
 import asyncio
 import json
 
-import httpx
 import pytest
 import trio
 from mnc_postgres.errors import LoginError
@@ -11,6 +10,7 @@ from mnc_postgres.nats_connection import open_jetstream
 from mnc_postgres.nats_context import with_context
 from mnc_postgres.options import parse
 from tests.support.credentials import Authority, UserKey
+from tests.support.http_client import HTTP
 
 from mnc.config import load_settings
 from mnc.embedded.servers import free_port, start_nats_server
@@ -76,7 +76,7 @@ def server(tmp_path_factory):
 
 def _newest_connection(server):
     url = f"http://127.0.0.1:{server['http_port']}/connz?auth=true"
-    found = httpx.get(url, trust_env=False, timeout=30).json()["connections"][-1]
+    found = HTTP.get(url).json()["connections"][-1]
     return found.get("authorized_user", "guest") + (" with TLS" if "tls_version" in found else "")
 
 

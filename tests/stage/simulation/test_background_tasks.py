@@ -31,7 +31,7 @@ async def test_the_status_of_each_instance_lists_the_stream_and_all_collections(
 
 @virtual_time
 async def test_the_status_takes_at_most_two_seconds_while_nats_is_silent():
-    """Operators need it most during an outage. It waits for the other instances and a stream."""
+    """`/status` waits one second for the other instances, and one for the count of dead letters."""
     async with running_cluster(Setup()) as world:
         instance = world.instances[0]
         instance.stall(60)
