@@ -43,21 +43,6 @@ _ADAPTATIONS = (
     ("tests/integration/clients/test_workers.py", r' +assert .*source in .*"README.md".*\n', ""),
     # This test runs a copy of the package, which must be the current one.
     ("tests/integration/commands/test_missing_encoder.py", r"\*mnc\.__path__", '"src/mnc"'),
-    # If the outage ends while no retry is due, the batches that failed are handled as halves.
-    (
-        "tests/integration/clients/test_worker_recovery.py",
-        r'== 20( for it in each.steps\("handled"\)\) >= 80)',
-        r">= 10\1",
-    ),
-    # The scenario's rewinds by a second may have nothing to publish, and then log nothing.
-    (
-        "tests/interface/observed.py",
-        r"( +)self._write\(\)\n +self._read_the_stream\(\)\n",
-        (
-            r'\1import time; at = time.strftime("%FT%TZ", time.gmtime())\n\g<0>'
-            r'\1self._deployment.run("rewind", "movies", "--to", at)\n'
-        ),
-    ),
 )
 """Substitutions in a release's files, where an expected failure would hide other breaks."""
 

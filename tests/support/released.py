@@ -10,8 +10,11 @@ from pathlib import Path
 from tests.support.missing import require_program, skip_or_fail
 from tests.support.soak import variants
 
-LAST_RELEASE = "6ead7c98"
+LAST_RELEASE = "a3314f16"
 """The commit that runs beside this one, and to which users can roll back."""
+
+VERSION_0_3 = "6ead7c98"
+"""The release 0.3.0. Its workers don't know partitions by a field."""
 
 VERSION_0_2 = "1610cbd5"
 """The release 0.2.0. Its workers write no reports."""
@@ -26,7 +29,14 @@ WITHOUT_SUPERSEDED_MARKERS = "5e662fa2"
 WITHOUT_EXTENSIONS = "5fb6efc2"
 """A release that reads neither extensions nor Raft snapshots in chunks."""
 
-RELEASES = (LAST_RELEASE, VERSION_0_2, VERSION_0_1, WITHOUT_SUPERSEDED_MARKERS, WITHOUT_EXTENSIONS)
+RELEASES = (
+    LAST_RELEASE,
+    VERSION_0_3,
+    VERSION_0_2,
+    VERSION_0_1,
+    WITHOUT_SUPERSEDED_MARKERS,
+    WITHOUT_EXTENSIONS,
+)
 """The releases to and from which tests pass unfinished work, newest first."""
 
 EACH_RELEASE = (RELEASES[0], *variants(*RELEASES[1:-1]), RELEASES[-1])

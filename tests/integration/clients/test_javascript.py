@@ -10,14 +10,14 @@ from pathlib import Path
 import pytest
 from tests.conformance.services import unlinked
 from tests.support.consumers import require_current_node, run_tool
-from tests.support.released import LAST_RELEASE, VERSION_0_1, VERSION_0_2, released_checkout
+from tests.support.released import VERSION_0_1, VERSION_0_2, VERSION_0_3, released_checkout
 
 from mnc.embedded.programs import install
 
 __all__ = ["unlinked"]
 
 _ROOT = Path(__file__).parents[3]
-_HANDLERS = {"earlier.mts": VERSION_0_1, "of_1_2.mts": VERSION_0_2, "of_1_3.mts": LAST_RELEASE}
+_HANDLERS = {"earlier.mts": VERSION_0_1, "of_1_2.mts": VERSION_0_2, "of_1_3.mts": VERSION_0_3}
 _BABEL = "@babel/plugin-transform-modules-commonjs"
 _TOOLS = ("jest@30", f"{_BABEL}@7", "publint@0.3", "@arethetypeswrong/cli@0.18", "rollup@4")
 _OF_OUTBOX = ("mongoose@8", "@opentelemetry/api@1", "@opentelemetry/sdk-trace-node@2")

@@ -15,14 +15,13 @@ from bson import Decimal128
 from tests.conformance.services import TIMEOUT_S, Services, serve, start_stream, unlinked
 from tests.support.jetstream import publish_message
 from tests.support.nats_cluster import NatsCluster
-from tests.support.released import released_checkout
+from tests.support.released import VERSION_0_3, released_checkout
 from tests.support.soak import seeds, variants
 from tests.support.waiting import wait_until
 
 __all__ = ["serve", "start_stream", "unlinked"]
 
 _OUTBOX = {"MONGO_WATCH_OPERATIONS": "insert", "NATS_PAYLOAD": "field:body"}
-_WITHOUT_KEYS = "6ead7c98"
 
 
 def _subject(partitions):
@@ -164,7 +163,7 @@ def test_a_running_outbox_gets_partitions_and_then_another_number_of_them(
 ):
     stream = start_stream(**_OUTBOX, NATS_SUBJECT="{stream}.{collection}.all")
     service = serve(stream.nats, replicas=0, user="admin", concurrency=8)[0]
-    release, programs = released_checkout(_WITHOUT_KEYS), [*worker_programs.values()]
+    release, programs = released_checkout(VERSION_0_3), [*worker_programs.values()]
     old = ["env", f"PYTHONPATH={release}/clients/python", sys.executable]
     old.append(release / "tests/conformance/worker.py")
 
