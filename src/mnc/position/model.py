@@ -135,6 +135,12 @@ class LaneProgress:
     is_empty: bool = False
     """Whether the collection is known to have no documents at `position`. Only discovery knows
     that, for a collection whose creation it has seen."""
+    found_at: ResumeToken | None = None
+    """When discovery found the collection, if it begins at an earlier position with a snapshot.
+
+    The documents may have arrived in between, with a rename. So the snapshot waits until the lane
+    has passed this time. Otherwise consumers would discard the documents at the rename's event, and
+    a lagging secondary might not have them yet."""
 
 
 class Extension(NamedTuple):

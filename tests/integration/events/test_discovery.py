@@ -6,6 +6,7 @@ import pytest
 from tests.support.deployment import TOKENS
 from tests.support.jetstream import read_messages
 from tests.support.servers import is_sharded, put_together
+from tests.support.soak import variants
 from tests.support.waiting import wait_until
 
 _GLOBS = "*,!audit_*,!oracle_*"
@@ -92,6 +93,38 @@ def test_create_events_of_newly_discovered_collections_are_published(deploy):
     create(11)
     deployment.start()
     wait_until(lambda: is_complete(1, 11), timeout_s=60, what="the events of all collections")
+
+
+@pytest.mark.parametrize("snapshot", ["initial", *variants("when_needed")])
+def test_a_collection_that_arrives_with_documents_gets_a_snapshot_after_its_rename(
+    deploy, snapshot
+):
+    """MongoDB emits no events for the documents that `$out` or a rename puts in place."""
+    settings = {"MONGO_SNAPSHOT": snapshot, "MONGO_WATCH_OPERATIONS": "insert,rename"}
+    deployment = deploy(collections=(), MONGO_WATCH_COLLECTIONS="report_*", **settings)
+    database, names = deployment.db, []
+
+    def make_reports(suffix):
+        database.staging.insert_many({"_id": number} for number in range(3))
+        database.staging.aggregate([{"$out": f"report_out_{suffix}"}])
+        database.staging.rename(f"report_renamed_{suffix}")
+        names.extend([f"report_out_{suffix}", f"report_renamed_{suffix}"])
+
+    def is_complete():
+        subjects = [it.subject for it in read_messages(deployment.nats_url, deployment.stream)]
+        return all(
+            [it.split(".")[2] for it in subjects if it.startswith(f"{deployment.stream}.{name}.")]
+            == ["rename", "read", "read", "read"]
+            for name in names
+        )
+
+    connector = deployment.start_ready()
+    make_reports("running")
+    wait_until(is_complete, timeout_s=60, what="the first reports")
+    connector.kill()
+    make_reports("down")
+    deployment.start()
+    wait_until(is_complete, timeout_s=60, what="all reports")
 
 
 def test_temporary_collections_of_mongodb_are_not_watched(deploy):
