@@ -113,6 +113,39 @@ async def test_a_resume_token_with_a_matching_time_but_another_collection_uuid_i
         await mongo.source.check_event(ResumeToken(token.data.replace(uuid, "0" * 32)))
 
 
+@_ON_BOTH
+async def test_the_last_event_of_a_large_transaction_is_found_without_fetching_the_others(
+    mongo, monkeypatch
+):
+    """Each start checks the last published event, and publishes nothing until then."""
+    database, get_more, fetched = mongo.database, ChangeCursor.get_more, []
+
+    def import_prices():
+        for name in ("prices", "users"):
+            database[name].insert_one({})
+        with database.client.start_session() as session, session.start_transaction():
+            database.prices.insert_many([{} for _ in range(500)], session=session)
+            database.users.insert_one({}, session=session)
+
+    def noting(*arguments, **options):
+        reply = get_more(*arguments, **options)
+        fetched.append(len(reply.events))
+        return reply
+
+    start = await mongo.source.current_token()
+    await trio.to_thread.run_sync(import_prices)
+    _, change = await read_after(mongo.source, ["users"], start, count=2)
+    token = token_of(change)
+    monkeypatch.setattr(ChangeCursor, "get_more", noting)
+    await mongo.source.check_event(token)
+    assert sum(fetched) == 1
+    await mongo.insert("users", 1)
+    elsewhere = token.data.replace(token.uuid_digits, "5A1004" + "0" * 32)
+    with pytest.raises(PositionLostError, match="another cluster"):
+        await mongo.source.check_event(ResumeToken(elsewhere))
+    assert sum(fetched) <= 2
+
+
 async def test_concurrent_requests_for_the_current_resume_token_share_change_streams(mongo):
     """`mnc` gets MongoDB's current resume token by briefly opening a change stream.
 

@@ -7,7 +7,8 @@ from typing import Final
 import click
 import trio
 
-from mnc.capture.demultiplex import FIRST_BATCH_SIZE, CollectionEvents, demultiplex
+from mnc.capture.demultiplex import CollectionEvents, demultiplex
+from mnc.capture.pace import Pace
 from mnc.cli.collection_arguments import named_collections
 from mnc.cli.command_settings import SETTINGS_HELP, command_settings
 from mnc.cli.options import as_duration
@@ -143,13 +144,14 @@ class _Preview:
         since = await time_of(ago, self._mongo)
         start: Start = StartAt(ClusterTime(int(since.timestamp()), 0))
         events: list[EncodedEvent] = []
-        is_complete = False
+        is_complete, pace = False, Pace()
         while not is_complete:
             stream = await source.open((namespace,), start=start)
             try:
                 invalidated = False
                 while not (is_complete or invalidated):
-                    reply = await stream.next_reply(batch_size=FIRST_BATCH_SIZE)
+                    reply = await stream.next_reply(batch_size=pace.batch_size)
+                    pace.note(reply)
                     events += self._encode(namespace, reply)
                     is_complete = len(events) >= self._count or reply.token.cluster_time >= end
                     invalidated, start = reply.invalidated, StartAfter(reply.token)

@@ -36,6 +36,7 @@ from trio_util import run_and_cancelling
 
 from mnc.backoff import Backoff
 from mnc.capture.demultiplex import FIRST_BATCH_SIZE, next_batch_size
+from mnc.capture.pace import Pace
 from mnc.concurrency.offload import run_encoding
 from mnc.config import NO_PIPELINE, NO_QUERY, CollectionSettings
 from mnc.encode.bson_json import to_extended_json
@@ -512,11 +513,12 @@ class Verification:
         if position.token.cluster_time > time:
             return True
         start, token = StartAt(position.token.cluster_time), position.token
-        limit_s = max(self.timeout_s, _IDLE_S)
+        limit_s, pace = max(self.timeout_s, _IDLE_S), Pace()
         with trio.move_on_after(limit_s) as stall:
             async with aclosing(await self.changes.open([self.namespace], start=start)) as stream:
                 while True:
-                    reply = await stream.next_reply(batch_size=FIRST_BATCH_SIZE)
+                    reply = await stream.next_reply(batch_size=pace.batch_size)
+                    pace.note(reply)
                     if any(self._is_missing(change, position) for change in reply.events):
                         return False
                     # Several events can share a cluster time, so reaching `time` is only conclusive

@@ -12,6 +12,7 @@ from functools import partial
 from typing import TypeVar
 
 import trio
+from bson.timestamp import Timestamp
 from pymongo.errors import OperationFailure, PyMongoError
 from pymongo.read_preferences import ReadPreference
 
@@ -21,7 +22,7 @@ from mnc.config.query import NO_QUERY
 from mnc.errors import (
     PositionLostError,
 )
-from mnc.model import ALL_DATABASES, ClusterTime, Namespace, ResumeToken
+from mnc.model import ALL_DATABASES, DOCUMENT_OPERATIONS, ClusterTime, Namespace, ResumeToken
 from mnc.mongo.connection import failures
 from mnc.mongo.connection.client import MongoConnection
 from mnc.mongo.connection.read_member import ReadMember
@@ -77,7 +78,7 @@ class MongoChangeSource:
         """
         time = event.cluster_time
         stage = {"$changeStream": {**start_at(time), "showExpandedEvents": True}}
-        pipeline: Sequence[Stage] = [stage, {"$project": {"_id": 1}}]
+        pipeline: Sequence[Stage] = [stage, _may_decide(event), {"$project": {"_id": 1}}]
 
         async def find(cursor: ChangeCursor) -> bool:
             _, now = await self._in_thread(partial(cursor.open, pipeline))
@@ -197,6 +198,22 @@ class MongoChangeSource:
             await stream.aclose()
             raise
         return stream
+
+
+def _may_decide(event: ResumeToken) -> Stage:
+    """Return a stage that drops the writes to other collections in the transaction of `event`.
+
+    The first event that passes then decides whether MongoDB has `event`, so one event is enough for
+    a reply. With a larger batch size instead, MongoDB would search on for further events, possibly
+    through the whole oplog.
+    """
+    time = Timestamp(event.cluster_time.seconds, event.cluster_time.increment)
+    is_other_write = [
+        {"$eq": ["$clusterTime", time]},
+        {"$in": ["$operationType", sorted(DOCUMENT_OPERATIONS)]},
+        {"$eq": [{"$indexOfBytes": ["$_id._data", event.uuid_digits]}, -1]},
+    ]
+    return {"$match": {"$expr": {"$not": [{"$and": is_other_write}]}}}
 
 
 def _stages(names: Collection[str], *, database: str | None, tokens: str = "") -> Sequence[Stage]:
