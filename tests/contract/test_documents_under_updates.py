@@ -10,6 +10,7 @@ from contextlib import ExitStack, contextmanager
 from unittest.mock import patch
 
 import pytest
+import trio
 from pymongo import MongoClient
 from tests.faults.test_replica_set import cluster as replica_set
 from tests.support.servers import failing, mongods_of, set_parameter
@@ -68,7 +69,12 @@ def _members(server):
     return [MongoClient(it.uri) for it in mongods_of(server)]
 
 
-async def _snapshot(uri, users, **filters):
+def _now(database):
+    now = database.command("ping")["operationTime"]
+    return ClusterTime(now.time, now.inc)
+
+
+async def _snapshot(uri, users, *, since=None, **filters):
     """Return the ids that a snapshot or `mnc verify` reads."""
     connection = MongoConnection(uri, app_name="snapshot")
     scan = Scan(
@@ -76,8 +82,7 @@ async def _snapshot(uri, users, **filters):
         namespace=Namespace(users.database.name, users.name),
         **{"pipeline": NO_PIPELINE, "query": NO_QUERY} | filters,
     )
-    now = users.database.command("ping")["operationTime"]
-    since, ids, after, is_last = ClusterTime(now.time, now.inc), [], "", False
+    since, ids, after, is_last = since or _now(users.database), [], "", False
     try:
         while not is_last:
             await scan.search(after, since=since)
@@ -139,6 +144,34 @@ async def test_a_search_of_several_shards_misses_no_document(tmp_path, request):
         _fill(users := client.test.users)
         with _visits(users, _members(cluster), yield_ms=30):
             assert await _snapshot(cluster.database_uri("test"), users, query=_QUERY) == _ACTIVE
+
+
+@pytest.mark.own_topology
+async def test_a_search_through_a_mongos_does_not_wait_for_a_member_that_lags(tmp_path, request):
+    """A mongos reads a point in time only at the cluster's present time.
+
+    Here the shards never get there: a fail point stops the point up to which they can be read, as
+    on a secondary that doesn't replicate. Before that, the search still uses the query's index.
+    """
+    cluster = ShardedCluster(tmp_path)
+    request.addfinalizer(cluster.kill)
+    uri = cluster.database_uri("test") + "&readPreference=secondaryPreferred"
+    with MongoClient(cluster.uri, w=1) as client:
+        _fill(users := client.test.users)
+        users.create_index([("status", "text")])
+        since = _now(client.test)
+        with patch("mnc.mongo.read.documents._LAG_S", 600):
+            assert await _snapshot(uri, users, since=since, where=_QUERY) == _ACTIVE
+        used = {it["name"]: it["accesses"]["ops"] for it in users.aggregate([{"$indexStats": {}}])}
+        assert used["status_1_lastSeen_-1"]
+        with patch("mnc.mongo.read.documents._LAG_S", 0.001):  # a lag, but `$text` needs its index
+            assert await _snapshot(uri, users, where='{"$text": {"$search": "active"}}') == _ACTIVE
+        for member in _members(cluster):
+            with member:
+                member.admin.command("configureFailPoint", "disableSnapshotting", mode="alwaysOn")
+        with _visits(users, _members(cluster)), trio.fail_after(120):
+            users.insert_one({"_id": -1})
+            assert await _snapshot(uri, users, since=since, query=_QUERY) == _ACTIVE
 
 
 @pytest.mark.own_topology
