@@ -7,11 +7,13 @@ from tests.fakes.values import NAMESPACE, token, why_unready
 from tests.fakes.virtual_time import virtual_time
 from tests.stage.lane.lane_world import make_world
 from tests.stage.process import OWN_STREAM, Process, World
+from tests.stage.single_instance import watching
 from trio_util import run_and_cancelling
 
 from mnc.errors import NatsRefusedError, SourceRefusedError
 from mnc.lifecycle import Capturing, Copying, Paused, Starting
 from mnc.model import StreamSeq
+from mnc.mongo.checkpoints.requests import MongoRequests
 from mnc.nats.writers import Batch
 from mnc.position.model import Marker, Position
 from mnc.position.plan import StayPaused
@@ -46,6 +48,27 @@ async def test_a_snapshot_requested_during_another_snapshot_survives_a_restart()
         await process.apply_requests()
         await trio.sleep(1)
     assert _reads(world) == [7, *range(50)]
+
+
+@virtual_time
+async def test_a_change_of_the_rate_that_arrives_as_a_backfill_ends_does_not_repeat_it():
+    """The backfill of an outbox would send its messages a second time."""
+    world = World()
+    world.source.insert("users", 5)
+    requests = MongoRequests.of(watching("users"), world.checkpoints)
+    async with Process(world, "users") as process:
+        await trio.sleep(1)
+        await process.snapshot("users", where='{"_id": {"$in": [1, 2, 3]}}', documents_per_s=1)
+        await trio.sleep(1)
+        running = (await requests.state(NAMESPACE)).partial_snapshot
+        await requests.change_rate(NAMESPACE, running.number, 100)
+        await trio.sleep(10)
+        assert _reads(world) == [1, 2, 3]
+        assert (await requests.state(NAMESPACE)).stored.pending.snapshot is not None
+        await process.apply_requests()
+        await trio.sleep(10)
+        assert not (await requests.state(NAMESPACE)).is_copying
+    assert _reads(world) == [1, 2, 3]
 
 
 @virtual_time
