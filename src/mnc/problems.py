@@ -315,6 +315,13 @@ class Kind(Enum):
         "start or replace the missing NATS server before you restart another one",
         "problems.md#a-replica-of-the-stream-is-offline",
     )
+    SINGLE_REPLICA = _Definition(
+        "warning",
+        "a stream that mnc created in a NATS cluster has only one replica",
+        "once three servers are online, set NATS_STREAM_REPLICAS=3; to keep one replica, set it "
+        "to 1",
+        "problems.md#the-stream-has-only-one-replica",
+    )
     MONGO_DELAYED = _Definition(
         "warning",
         "MongoDB's replication holds changes back",

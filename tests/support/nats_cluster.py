@@ -39,24 +39,31 @@ _UNAVAILABLE = 10008
 class NatsCluster:
     """Three nodes that keep their names, ports and data. Requests go to the running ones."""
 
-    def __init__(self, start, *, versions=(None, None, None), extra_config="", waits=True):
+    def __init__(self, start, *, versions=(None, None, None), extra_config="", waits=True, late=()):
         """`versions` are those of the nodes, each as for `start`. All get `extra_config`.
 
         Without `waits`, JetStream may not be ready yet. Waiting needs a login without a JWT.
+        The nodes in `late` only start at `join`.
         """
         self._start = start
         self._versions = dict(zip(NODES, versions, strict=True))
         ports = {name: free_port() for name in NODES}
-        routes = ", ".join(f'"nats://127.0.0.1:{port}"' for port in ports.values())
+
+        def routes(name):
+            # The first election waits for as many nodes as there are routes.
+            listed = (ports[it] for it in NODES if not (late and it == name))
+            return ", ".join(f'"nats://127.0.0.1:{port}"' for port in listed)
+
         self._configs = {
-            name: _CONFIG.format(name=name, port=port, routes=routes) + extra_config
+            name: _CONFIG.format(name=name, port=port, routes=routes(name)) + extra_config
             for name, port in ports.items()
         }
         self._servers = {
             name: start(extra_config=config, version=self._versions[name])
             for name, config in self._configs.items()
+            if name not in late
         }
-        self._away = set()
+        self._away = set(late)
         if waits:
             self._wait_serving()
 
@@ -152,6 +159,13 @@ class NatsCluster:
 
         wait_until(has_scaled, timeout_s=_START_S, what=f"{replicas} replicas of {stream}")
 
+    def join(self, name):
+        """Start a node that is late."""
+        config, version = self._configs[name], self._versions[name]
+        self._servers[name] = self._start(extra_config=config, version=version)
+        self._away.discard(name)
+        self._wait_serving()
+
     def replace(self, name, *, version):
         """Restart a node with another version of nats-server, as an upgrade does."""
         assert self._servers[name].is_alive, f"{name} has crashed"
@@ -207,7 +221,8 @@ class NatsCluster:
 
         def is_serving():
             nonlocal may_restart
-            answer = self._ask("STREAM.CREATE.probe", {"name": "probe", "num_replicas": len(NODES)})
+            probe = {"name": "probe", "num_replicas": len(self._servers)}
+            answer = self._ask("STREAM.CREATE.probe", probe)
             lacks_node = answer.get("error", {}).get("err_code") == _NO_SUITABLE_PEERS
             if may_restart and lacks_node and time.monotonic() - began_s > _JOIN_S:
                 may_restart = False

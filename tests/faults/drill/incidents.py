@@ -129,6 +129,15 @@ def no_nats_quorum(scene):
         servers.come_back(name)
 
 
+@incident("single_replica", "nats stream edit", is_in_ci=True)
+def one_nats_server_started_late(scene):
+    servers = NatsCluster(scene.start_nats, late=["n3"])
+    scene.deploy(nats_server=servers).start()
+    servers.join("n3")
+    yield
+    servers.scale(scene.deployment.stream, replicas=3)
+
+
 def _without_a_nats_server(scene, fault, *, of_leader=False):
     servers = NatsCluster(scene.start_nats)
     scene.deploy(nats_server=servers, NATS_STREAM_REPLICAS="3").start()

@@ -12,6 +12,6 @@
 | `payload_bucket` | the names and formats of the bucket for large payloads |
 | `permissions` | the subjects that the NATS user needs, and what fails without each |
 | `account` | what a NATS account has room for |
-| `redundancy` | whether a stream has lost replicas |
+| `redundancy` | whether a stream has too few replicas |
 | `stream_usage` | how much a stream holds, and when it will be full |
 """

@@ -2,7 +2,8 @@
 
 A client can't ask whether JetStream can place three replicas: that depends on the servers that are
 online, their free space and the account's tiers, and the connected server may be a leaf node far
-from them. So without NATS_STREAM_REPLICAS, `mnc` asks for three and falls back to one.
+from them. So without NATS_STREAM_REPLICAS, `mnc` asks for three and falls back to one. In a
+cluster, the service then reports the problem `single_replica`.
 """
 
 from contextlib import suppress
@@ -15,6 +16,7 @@ from mnc.config import Retention
 from mnc.errors import NatsError
 from mnc.nats.config.account import DEFAULT_REPLICAS, NewStream, choose_replicas
 from mnc.nats.config.payload_bucket import Bucket
+from mnc.nats.config.redundancy import with_wanted_replicas
 from mnc.nats.config.retention import as_config
 from mnc.nats.config.stream_info import StreamConfig, StreamInfo
 from mnc.nats.connection.failures import NO_ROOM_FOR_REPLICAS, NO_TIER
@@ -32,8 +34,9 @@ async def create_stream(
     Cancellation: the stream may have been created.
     """
 
-    async def create(replicas: int) -> StreamInfo:
+    async def create(replicas: int, *, is_fallback: bool = False) -> StreamInfo:
         new = config.with_fields(**as_config(replace(wanted, replicas=replicas)))
+        new = new if is_fallback else with_wanted_replicas(new)
         # The payload bucket of a deleted stream may still reserve a part of the storage.
         info = await (storage_of(api).fit_stream(new, None) if has_payloads else api.create(new))
         structlog.get_logger().info("stream.created", stream=api.stream, replicas=replicas)
@@ -42,7 +45,7 @@ async def create_stream(
     if wanted.replicas is not None:
         return await create(wanted.replicas)
     if has_payloads and wanted.max_bytes and await _only_fits_once(api, wanted.max_bytes):
-        return await create(1)
+        return await create(1, is_fallback=True)
     try:
         return await create(DEFAULT_REPLICAS)
     except NatsError as error:
@@ -50,7 +53,7 @@ async def create_stream(
             raise
         with_replicas = error
     try:
-        return await create(1)
+        return await create(1, is_fallback=True)
     except NatsError as error:
         if error.code == NO_TIER:  # so the first rejection is the one to solve
             raise with_replicas from error

@@ -5,7 +5,9 @@ from dataclasses import replace
 import pytest
 from tests.fakes.stream_info import info_with
 
-from mnc.nats.config.redundancy import lost_redundancy
+from mnc.config import Retention
+from mnc.nats.config.redundancy import lost_redundancy, single_replica, with_wanted_replicas
+from mnc.nats.config.stream_config import new_config
 from mnc.nats.config.stream_info import ClusterInfo
 
 _UP = {"current": True, "active": 10**8}
@@ -43,3 +45,34 @@ def test_replica_health_is_ignored_if_a_follower_reports_it_instead_of_the_leade
     So stream info that comes from a follower never causes a warning about missing replicas.
     """
     assert _lost(_UP, {"active": 0}, leader="n0") is None
+
+
+_CREATED = new_config("cs", ["cs.>"])
+_IN_CLUSTER = ClusterInfo(name="shop", leader="n1")
+
+
+def _single(config=_CREATED, cluster=_IN_CLUSTER, *, setting=None):
+    info = replace(info_with({"name": "cs"}), config=config, cluster=cluster)
+    return single_replica(info, Retention(replicas=setting), ["cs_notices"])
+
+
+def test_a_stream_that_fell_back_to_one_replica_is_reported_with_the_commands_that_repair_it():
+    commands = "`nats stream edit cs --replicas=3; nats stream edit cs_notices --replicas=3`"
+    assert commands in _single().remedy
+    assert _single(_CREATED.with_fields(num_replicas=3)) is None
+
+
+def test_one_replica_is_not_reported_if_an_operator_has_chosen_it():
+    scaled_down = with_wanted_replicas(_CREATED.with_fields(num_replicas=3))
+    assert _single(setting=1) is None
+    assert _single(_CREATED.with_fields(description="")) is None
+    assert _single(scaled_down.with_fields(num_replicas=1)) is None
+
+
+@pytest.mark.parametrize(
+    "cluster",
+    [ClusterInfo(), ClusterInfo(leader="n1"), ClusterInfo(name="leaf", leader="leaf")],
+    ids=["old server", "server", "leaf node"],
+)
+def test_one_replica_is_not_reported_on_a_single_server(cluster):
+    assert _single(cluster=cluster) is None
