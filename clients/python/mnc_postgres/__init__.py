@@ -17,6 +17,7 @@ Changes flow from `mnc_client.changes` through `plan`, which reduces a batch to 
     verify, view            `--verify` and `--view`, whose SQL functions are in `conversions`
     stored_columns          generated columns for a view's slow conversions
     pool, nats_connection   the connections, whose credentials `secret_files` reads
+    urls                    their URLs, in which a password may lack its percent-encoding
     liveness, name_lookup   the deadlines for a silent Postgres, and for DNS
     nats_context            the settings in a context of the `nats` command
     websocket               NATS behind a proxy that only passes HTTP

@@ -50,7 +50,7 @@ def with_context(environment: Mapping[str, str]) -> Mapping[str, str]:
                 is_path = group[key].endswith("_FILE")
                 merged[group[key]] = _expanded(fields[key]) if is_path else fields[key]
         elif group is _LOGIN and "url" in fields:  # a login in the URL would take precedence
-            fields["url"] = re.sub(r"[^,/]*@", "", fields["url"])
+            fields["url"] = re.sub(r"(\w+://)?[^,\s][^,]*@", r"\1", fields["url"])
     return merged
 
 

@@ -1,13 +1,14 @@
 """The command line of `mnc-postgres`."""
 
 import argparse
+import re
 import tomllib
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from importlib import metadata
 from pathlib import Path
-from typing import Final
+from typing import Final, NoReturn
 
 from nats.js import JetStreamContext
 
@@ -85,8 +86,14 @@ def _version() -> str:
     return next((it.version for it in installed), "unknown")
 
 
+class _Parser(argparse.ArgumentParser):
+    def error(self, message: str) -> NoReturn:
+        """Exit with 2. argparse quotes a misspelt option's value, which may have a password."""
+        super().error(re.sub("://.*@", "://***@", message, flags=re.DOTALL))
+
+
 def _parser(environment: Mapping[str, str]) -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser(
+    parser = _Parser(
         prog="mnc-postgres",
         description="Replicate the MongoDB collections that mnc publishes to Postgres tables.",
         epilog=_EPILOG,

@@ -1,6 +1,8 @@
 """Validate and mask URIs, and read files that may contain credentials.
 
-No error message quotes any part of such a URI or file.
+No error message quotes any part of such a URI or file. An unescaped `/`, `?` or `,` in a password
+ends the credentials early, so that a piece of the password is taken for a host, a database or an
+option, all of which are printed. Such a URI has another `@` further on, and is rejected here.
 """
 
 import codecs
@@ -16,15 +18,24 @@ from mnc.errors import ConfigError
 UNKNOWN_MONGO_URI: Final = "(unknown)"
 """Placeholder for MONGO_URI in commands that only connect to NATS."""
 
+PERCENT_ENCODE: Final = (
+    "in a user name or password, percent-encode @ : / ? # [ ] % + , and spaces, as in %40 for @"
+)
+"""The remedy for a URI whose credentials can't be told apart from the rest."""
+
 _WEBSOCKET_SCHEMES = ("ws", "wss")
 # From "://" to the last "@" before the next URI, white space or quote. Escaped characters, such as
 # quotes in JSON, belong to the URI. It is better to mask too much than too little. A match must
 # stop at the next "://", even an escaped one, or masking would take quadratic time.
-# attempt has to end at the next "://", even an escaped one, or masking would take quadratic time.
 _USER_INFO = re.compile(r'://(?:(?!\\?://)(?:\\.|[^\s"\\]))*@')
 
 _PLAIN_HOST = re.compile(r"localhost|[a-z0-9-]+(\.[a-z0-9-]+)+|.+:\d+")
 """What is accepted as a host without a scheme. Any other word may be a misplaced secret."""
+
+_EVIDENT_HOSTS = re.compile(
+    r"[^:]*|([^@]*@)?(localhost|\[[^@]+]|[\w-]+\.[\w.-]+|[\w-]+:27\d{3})([:,][^@]*)?"
+)
+"""The start of a MongoDB URI that is unlikely to be a user and half of a password."""
 
 _NKEY_SEED = re.compile(r"S[A-Z][A-Z2-7]{56}")
 
@@ -32,6 +43,13 @@ _NKEY_SEED = re.compile(r"S[A-Z][A-Z2-7]{56}")
 def mask_credentials(text: str) -> str:
     """Replace each URI's `user:password`, and all nkey seeds, with `***`. Options stay."""
     return _NKEY_SEED.sub("***", _USER_INFO.sub("://***@", text))
+
+
+def mask_value(text: str) -> str:
+    """Like `mask_credentials`, for a single value, in which a password may contain anything."""
+    before, separator, rest = text.partition("://")
+    _, at, after = rest.rpartition("@")
+    return mask_credentials(f"{before}{separator}***@{after}" if at else text)
 
 
 def mask_uri(uri: str) -> str:
@@ -42,7 +60,7 @@ def mask_uri(uri: str) -> str:
     """
     visible, question_mark, options = uri.partition("?")
     scheme, _, rest = visible.partition("://")
-    if "@" in options and not {"@", "/"} & set(rest):  # the `?` may be part of a password
+    if "@" in options and "/" not in rest:  # the `?` may be part of a password
         return f"{scheme}://***"
     hidden = re.sub("://.*@", "://***@", visible, flags=re.DOTALL)
     return f"{hidden}?***" if question_mark else hidden
@@ -62,14 +80,31 @@ def mongo_database(uri: str) -> str:
     scheme, separator, rest = uri.partition("://")
     if not separator or scheme not in {"mongodb", "mongodb+srv"}:
         raise ValueError("the URI doesn't begin with mongodb:// or mongodb+srv://")
-    authority, _, path = rest.partition("?")[0].partition("/")
-    hosts = authority.rpartition("@")[2].split(",")
-    if not all(_is_host(host) for host in hosts):
-        raise ValueError("a host is empty, or its port isn't a number from 1 to 65535")
-    if scheme == "mongodb+srv" and (len(hosts) > 1 or ":" in hosts[0]):
-        raise ValueError("a mongodb+srv:// URI must have one host and no port")
+    location, _, options = rest.partition("?")
+    authority, _, path = location.partition("/")
+    problem = _problem_of_hosts(scheme, authority.rpartition("@")[2].split(","))
+    if _is_password_cut(authority, path, options) or (problem and "@" in path + options):
+        raise ValueError(f"the URI has an @ after a / or a ?; {PERCENT_ENCODE}")
+    if problem:
+        raise ValueError(problem)
     name = unquote_plus(path)
     return "" if name in {"", "$external", *INTERNAL_DATABASES} else check_database(name)
+
+
+def _problem_of_hosts(scheme: str, hosts: Sequence[str]) -> str | None:
+    if not all(_is_host(host) for host in hosts):
+        return "a host is empty, or its port isn't a number from 1 to 65535"
+    if scheme == "mongodb+srv" and (len(hosts) > 1 or ":" in hosts[0]):
+        return "a mongodb+srv:// URI must have one host and no port"
+    return None
+
+
+def _is_password_cut(authority: str, path: str, options: str) -> bool:
+    """Return whether a later `@` ends the password, instead of being in a name or in a value."""
+    if any("@" in option.partition("=")[0] for option in re.split("[&;]", options)):
+        return True
+    # In `user:123/x@host` and `host:123/x@y`, only the names show where the host is.
+    return "@" in path and not _EVIDENT_HOSTS.fullmatch(authority)
 
 
 def nats_servers(urls: str) -> tuple[str, ...]:
@@ -78,7 +113,8 @@ def nats_servers(urls: str) -> tuple[str, ...]:
     if not servers:
         raise ValueError("the setting lists no server")
     for server in servers:
-        _check_nats(server)
+        if problem := _problem_of_nats(server):
+            raise ValueError(f"{problem}; {PERCENT_ENCODE}" if "@" in urls else problem)
     if len({server.startswith(_WEBSOCKET_SCHEMES) for server in servers}) > 1:
         raise ValueError(
             "the setting mixes servers with and without WebSockets: use ws:// or wss:// for all "
@@ -104,7 +140,8 @@ def split_nats_login(servers: Sequence[str]) -> tuple[list[str], tuple[str, str 
             logins.add((unquote(user), unquote(password) if colon else None))
     if len(logins) > 1:
         raise ValueError(
-            "the servers' URLs have different credentials: use the same credentials in each URL"
+            "the servers' URLs have different credentials: use the same credentials in each URL, "
+            "and percent-encode a comma in a password as %2C"
         )
     return bare, next(iter(logins), None)
 
@@ -116,19 +153,17 @@ def _with_scheme(url: str) -> str:
     return f"nats://{url}" if _PLAIN_HOST.fullmatch(url) else url
 
 
-def _check_nats(url: str) -> None:
+def _problem_of_nats(url: str) -> str | None:
     scheme, separator, rest = url.partition("://")
     if not separator or scheme not in ("nats", "tls", *_WEBSOCKET_SCHEMES):
-        raise ValueError("a server's URL doesn't begin with nats://, tls://, ws:// or wss://")
+        return "a server's URL doesn't begin with nats://, tls://, ws:// or wss://"
     authority, _, path = rest.partition("/")
     has_path = scheme in _WEBSOCKET_SCHEMES and re.fullmatch(r"[\w./~%-]*", path, re.ASCII)
     if (path and not has_path) or not authority.isprintable() or set(" ?#").intersection(authority):
-        raise ValueError(
-            "a server's URL may contain only a user, a password, a host and a port; in a user "
-            "name or password, percent-encode @ : / ? # [ ] %"
-        )
+        return "a server's URL may contain only a user, a password, a host and a port"
     if not _is_host(authority.rpartition("@")[2]):
-        raise ValueError("a server's host is empty, or its port isn't a number from 1 to 65535")
+        return "a server's host is empty, or its port isn't a number from 1 to 65535"
+    return None
 
 
 def _is_host(host: str) -> bool:
@@ -169,4 +204,4 @@ def shown_path(path: str) -> str:
     """
     if "/" not in path or not path.isprintable():
         return "the file that the setting names"
-    return mask_credentials(f"the file {path!r}")
+    return mask_value(f"the file {path!r}")

@@ -3,6 +3,7 @@
 import os
 import re
 from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -68,8 +69,9 @@ def read_context(
         replaced |= _ALTERNATIVES[0]
     values = {name: value for name, value in _values_in(path).items() if name not in replaced}
     if _ALTERNATIVES[0] & own.keys() and "nats_server_url" in values:
-        servers, _ = split_nats_login(nats_servers(str(values["nats_server_url"])))
-        values["nats_server_url"] = ",".join(servers)
+        with suppress(ValueError):  # the validation of the setting reports it
+            servers, _ = split_nats_login(nats_servers(str(values["nats_server_url"])))
+            values["nats_server_url"] = ",".join(servers)
     return str(path), values
 
 

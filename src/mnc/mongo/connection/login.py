@@ -1,19 +1,20 @@
-"""Explain the failures of passwordless logins to MongoDB: AWS IAM, OIDC and Kerberos.
+"""Explain the failures of logins to MongoDB.
 
-With these mechanisms, pymongo asks the platform for credentials at each new connection. A failure
-in that step isn't always a PyMongoError, and pymongo's messages rarely name the remedy.
+With AWS IAM, OIDC and Kerberos, pymongo asks the platform for credentials at each new connection. A
+failure in that step isn't always a PyMongoError, and pymongo's messages rarely name the remedy.
+
+A correct password fails if decoding the URI changes it. Unlike other drivers, pymongo reads `+` as
+a space, and working URIs rely on that, so only a rejected login suggests escaping the sign.
 """
 
 from importlib.util import find_spec
 from typing import Final
 
-from pymongo.errors import (
-    PyMongoError,
-)
+from pymongo.errors import OperationFailure, PyMongoError
 
 from mnc.errors import ConfigError, Reason
 from mnc.mongo.connection import failures
-from mnc.mongo.connection.failures import ExplainedError, LoginRefusedError
+from mnc.mongo.connection.failures import WRONG_LOGIN, ExplainedError, LoginRefusedError
 
 _AWS: Final = "MONGODB-AWS"
 _OIDC: Final = "MONGODB-OIDC"
@@ -40,6 +41,20 @@ _REFUSED: Final = {
 _NO_AWS_CREDENTIALS: Final = Reason(
     "this process has no AWS credentials for the login to MongoDB",
     "give its pod, task or machine an IAM role, or set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY",
+)
+
+_WITH_PLUS: Final = Reason(
+    WRONG_LOGIN.message,
+    "percent-encode each + in the user name and the password as %2B, because the driver reads + "
+    f"as a space; otherwise {WRONG_LOGIN.remedy}",
+)
+_WITH_PERCENT: Final = Reason(
+    WRONG_LOGIN.message,
+    f"{WRONG_LOGIN.remedy}; if the password itself contains a %, percent-encode it as %25",
+)
+_UNSENDABLE: Final = Reason(
+    "once decoded, the password in MONGO_URI has a character that MongoDB doesn't allow",
+    "if the password itself contains a %, percent-encode it as %25",
 )
 
 OIDC_ENVIRONMENTS: Final = (
@@ -76,3 +91,15 @@ def explain_login(mechanism: str, error: Exception) -> PyMongoError | None:
             )
         )
     return None
+
+
+def explain_password(credentials: str, error: Exception) -> PyMongoError | None:
+    """Return an error if a login may have failed because `user:password` isn't percent-encoded."""
+    if isinstance(error, ValueError) and "SASLprep" in str(error):
+        return LoginRefusedError(_UNSENDABLE)
+    if not (isinstance(error, PyMongoError) and failures.is_wrong_login(error)):
+        return None
+    code = error.code if isinstance(error, OperationFailure) else None
+    if "+" in credentials:
+        return LoginRefusedError(_WITH_PLUS, code)
+    return LoginRefusedError(_WITH_PERCENT, code) if "%" in credentials else None

@@ -9,6 +9,7 @@ from urllib.parse import urlsplit
 import trio
 
 from mnc import name_lookup
+from mnc.config.credentials import split_nats_login
 from mnc.nats.connection.newer_pythons import trio_asyncio
 from mnc.nats.connection.transports import WEBSOCKET_PORTS
 
@@ -22,9 +23,10 @@ _DEFAULT_PORT: Final = 4222
 
 def servers_in(urls: Sequence[str]) -> Sequence[name_lookup.Server]:
     """Return the hosts and ports of valid URLs."""
+    bare, _ = split_nats_login(urls)  # urlsplit takes brackets in a password for an IPv6 address
     return [
         (it.hostname, it.port or WEBSOCKET_PORTS.get(it.scheme, _DEFAULT_PORT))
-        for it in map(urlsplit, urls)
+        for it in map(urlsplit, bare)
         if it.hostname
     ]
 

@@ -51,7 +51,9 @@ def login_in_use(servers: Sequence[str], security: NatsSecurity) -> str | None:
     if security.nats_login:
         return security.nats_login
     if split_nats_login(servers)[1]:
-        return "the credentials in NATS_SERVER_URL"
+        has_escape = any("%" in server.rpartition("@")[0] for server in servers)
+        hint = "; if the password itself contains a %, percent-encode it as %25"
+        return f"the credentials in NATS_SERVER_URL{hint if has_escape else ''}"
     return "NATS_TLS_CERT_FILE" if security.nats_tls_cert_file else None
 
 

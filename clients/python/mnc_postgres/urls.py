@@ -1,0 +1,79 @@
+"""Parse the URLs of Postgres and NATS, without ever printing a part of a password.
+
+A parser ends the credentials at an unescaped `/`, and libpq also at the first `@`. The rest of the
+password then becomes a host, a port or a database, which is sent to DNS and quoted in errors. Such
+a URL has another `@` further on, and is rejected here.
+"""
+
+import re
+from collections.abc import Sequence
+from typing import Any, Final
+from urllib.parse import SplitResult, urlsplit
+
+import psycopg
+from psycopg.conninfo import conninfo_to_dict
+
+from mnc_postgres.errors import LoginError
+
+_PERCENT_ENCODE: Final = (
+    "in a user name or password, percent-encode @ : / ? # [ ] % + , and spaces, as in %40 for @"
+)
+
+_POSTGRES_URL: Final = re.compile(r"postgres(?:ql)?://(?:[^@/]*@)?(?P<location>[^?]*)")
+"""Splits a URL like libpq. The location is the hosts and the database."""
+
+_WITH_EVIDENT_HOST: Final = re.compile(
+    r"(|localhost|\[[^/]+]|[\w-]+\.[\w.-]+|[\w-]+:[56]432)([:,][^@/]*)?/[^:/]+"
+)
+"""A location whose `@` belongs to the database, because its host doesn't look like a user."""
+
+_PORTS: Final = re.compile(r"[\d\s,+]*")
+
+
+def parse_postgres_url(url: str) -> dict[str, Any]:
+    """Return libpq's options for a URL, or for `key=value` pairs. Raises LoginError."""
+    location = found["location"] if (found := _POSTGRES_URL.match(url)) else ""
+    is_valid = "@" not in location or _WITH_EVIDENT_HOST.fullmatch(location)
+    try:
+        options = conninfo_to_dict(url)
+    except (psycopg.ProgrammingError, UnicodeError):  # the message may quote the password
+        pass
+    else:
+        if is_valid and _PORTS.fullmatch(str(options.get("port", ""))):
+            return options
+    raise _invalid("Postgres", "postgresql://user:password@host/database", url)
+
+
+def parse_nats_urls(urls: str) -> Sequence[SplitResult]:
+    """Split URLs at commas, and add a missing `nats://`. Raises LoginError."""
+    texts = [each.strip() for each in urls.split(",") if each.strip()]
+    try:
+        parts = [urlsplit(text if "://" in text else f"nats://{text}") for text in texts]
+        is_valid = bool(parts) and all(map(_is_nats_url, parts))
+    except ValueError:
+        is_valid = False
+    if not is_valid:
+        raise _invalid("NATS", "nats://user:password@host:4222", urls)
+    schemes = {each.scheme for each in parts}
+    if not (schemes <= {"nats", "tls"} or schemes <= {"ws", "wss"}):
+        raise LoginError(
+            "either all NATS URLs must begin with nats:// or tls://, or all with ws:// or wss://"
+        )
+    return parts
+
+
+def _is_nats_url(url: SplitResult) -> bool:
+    # The proxy of a WebSocket may need a parameter with an `@` in its value.
+    query = url.query.partition("=")[0] if url.scheme.startswith("ws") else url.query
+    return bool(url.hostname) and url.port != 0 and "@" not in url.path + query + url.fragment
+
+
+def _invalid(server: str, example: str, url: str) -> LoginError:
+    problem = f"the {server} URL is invalid; write it as {example}"
+    return LoginError(f"{problem}; {_PERCENT_ENCODE}" if "@" in url else problem)
+
+
+def hint_after_rejection(url: str) -> str:
+    """Return what to add to the error about a rejected login, if decoding may have caused it."""
+    has_escape = "%" in url.rpartition("@")[0]
+    return "; if the password itself contains a %, percent-encode it as %25" if has_escape else ""
