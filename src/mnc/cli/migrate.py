@@ -14,6 +14,7 @@ from mnc.errors import (
     ConfigError,
 )
 from mnc.migration.decision import Decision
+from mnc.migration.differences import differences
 from mnc.migration.takeover import migrate_positions
 from mnc.mongo.connection.client import MongoConnection
 
@@ -54,7 +55,8 @@ def migrate(
     Stop the earlier connector first. Without --apply, this is a dry run. For each collection in
     MONGO_WATCH_COLLECTIONS, prints tab-separated fields: the decision (take over, keep or refuse),
     the collection, the reason and the remedy. With --apply, it then stores the positions, unless
-    any collection is refused.
+    any collection is refused. Warnings on standard error name the settings that keep the earlier
+    connector's events.
 
     The exit code is 2 if a collection is refused or a setting is wrong.
     """
@@ -82,6 +84,8 @@ def migrate(
     for collection, decision in plan.items():
         cells = decision.word, collection, decision.found, decision.remedy
         print_row(filter(None, cells))
+    for difference in differences(settings, place=place, earlier_streams=earlier_streams):
+        print_line(f"Warning: {difference}", err=True)
     if any(decision.word == "refuse" for decision in plan.values()):
         print_line("Nothing was changed.", err=True)
         return _EXIT_REFUSED

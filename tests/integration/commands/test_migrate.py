@@ -1,11 +1,16 @@
 """`mnc migrate` takes over where an earlier connector stopped, without gaps or duplicates."""
 
 import json
+import re
+import shlex
+import tomllib
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
+from pathlib import Path
 
 import pytest
+from bson import json_util
 from tests.support.deployment import TOKENS
 from tests.support.earlier_connector import EarlierConnector, of_collections, of_one_collection
 from tests.support.forked import run_mnc
@@ -89,6 +94,7 @@ def test_migration_from_database_level_resume_tokens_has_no_gaps_or_duplicates(d
     write(deployment, "movies", "quiet", "users", "quiet")
     migrated = migrate(deployment, "--apply")
     assert (migrated.code, verbs(migrated)) == (0, ["take over"] * 3), migrated
+    assert "MONGO_WATCH_OPERATIONS=insert,update,replace " in migrated.stderr
     write(deployment, "quiet", "movies")
     deployment.start_ready()
     deployment.finish(10)
@@ -118,7 +124,9 @@ def test_migration_from_collection_level_resume_tokens_has_no_gaps_or_duplicates
         earlier.publish(3, unsaved=1)
     write(deployment, "users", "movies", "users")
     places = ("--tokens", f"{tokens.name}.*", "--published-to", f"{deployment.stream}-*")
-    assert migrate(deployment, "--apply", *places).code == 0
+    applied = migrate(deployment, "--apply", *places)
+    assert applied.code == 0
+    assert "MONGO_FULL_DOCUMENT_BEFORE_CHANGE=whenAvailable" in applied.stderr
     write(deployment, "movies")
     migrated = partial(events, deployment, deployment.stream)
     connector = deployment.start_ready()
@@ -169,3 +177,49 @@ def test_migrate_changes_nothing_if_mongodb_cannot_resume_from_the_old_positions
     assert (migrated.code, verbs(migrated)) == (2, ["refuse"] * 3)
     assert "docs/migration.md" in migrated.decisions["quiet"][2]
     assert state(deployment) == before
+
+
+def _guides_settings(heading):
+    section = (Path(__file__).parents[3] / "docs/migration.md").read_text().partition(heading)[2]
+    section = section.partition("\n### ")[0]
+    exports = re.findall("^export (.*)", section, re.MULTILINE)
+    in_file = tomllib.loads("".join(re.findall("```toml\n(.*?)```", section, re.DOTALL)))
+    variables = dict(shlex.split(it)[0].split("=", 1) for it in exports)
+    return variables | {name.upper(): value for name, value in in_file.items()}
+
+
+@pytest.mark.parametrize(
+    ("heading", "images", "is_published"),
+    [
+        ("From the connector with one stream", None, lambda it: it.get("fullDocument")),
+        ("From the connector with a stream per collection", "whenAvailable", lambda _: True),
+    ],
+    ids=["one stream", "a stream per collection"],
+)
+def test_the_guides_settings_keep_the_payloads_of_the_earlier_connector(
+    deploy, heading, images, is_published
+):
+    """The expected payloads come from a change stream with that connector's options."""
+    deployment = deploy(collections=["orders"], **_guides_settings(heading))
+    orders = deployment.db.create_collection(
+        "orders", changeStreamPreAndPostImages={"enabled": True}
+    )
+    assert deployment.start_ready().terminate() == 0
+    start = deployment.db.command("ping")["operationTime"]
+    kept, deleted = orders.insert_many([{"n": 1}, {"n": 2}]).inserted_ids
+    orders.update_many({}, {"$set": {"state": "paid"}})
+    orders.delete_one({"_id": deleted})
+    orders.replace_one({"_id": kept}, {"n": 3})
+    options = {"full_document": "updateLookup", "full_document_before_change": images}
+    with orders.watch(start_at_operation_time=start, **options) as stream:
+        changes = [next(stream) for _ in range(6)]
+    # Compared as BSON values, because mnc, like Go, omits the trailing zeros of milliseconds.
+    expected = [json_util.loads(json_util.dumps(it)) for it in changes if is_published(it)]
+
+    def payloads():
+        messages = read_messages(deployment.nats_url, deployment.stream)
+        found = [json_util.loads(it.payload) for it in messages if "_position." not in it.subject]
+        return found if found and found[-1]["operationType"] == "replace" else None
+
+    deployment.start_ready()
+    assert wait_until(payloads, what="the last event") == expected
