@@ -1,6 +1,6 @@
 // Loads the optional package `bson`, from the application's bundle or from node_modules.
 
-import { createRequire } from "node:module";
+import * as nodeModule from "node:module";
 import * as packages from "./optional-packages.cjs";
 
 /**
@@ -12,7 +12,10 @@ import * as packages from "./optional-packages.cjs";
  * @returns {any}
  */
 export function loadBson() {
+  // The copies hide the names from bundlers. Rollup warns if it can't find `requireOptional`, and
+  // webpack if it can't evaluate the argument of `createRequire`.
   const { requireOptional } = { ...packages };
+  const { createRequire } = { ...nodeModule };
   const ofDriver = requireOptional?.("mongodb")?.BSON; // exported since version 5
   if (ofDriver?.EJSON) return ofDriver;
   try {

@@ -5,12 +5,14 @@ import os
 import re
 import shutil
 import sys
+from itertools import product
 from pathlib import Path
 
 import pytest
 from tests.conformance.services import unlinked
 from tests.support.consumers import require_current_node, run_tool
 from tests.support.released import VERSION_0_1, VERSION_0_2, VERSION_0_3, released_checkout
+from tests.support.soak import variants
 
 from mnc.embedded.programs import install
 
@@ -20,6 +22,7 @@ _ROOT = Path(__file__).parents[3]
 _HANDLERS = {"earlier.mts": VERSION_0_1, "of_1_2.mts": VERSION_0_2, "of_1_3.mts": VERSION_0_3}
 _BABEL = "@babel/plugin-transform-modules-commonjs"
 _TOOLS = ("jest@30", f"{_BABEL}@7", "publint@0.3", "@arethetypeswrong/cli@0.18", "rollup@4")
+_WEBPACK = ("webpack@5", "webpack-cli@8")
 _OF_OUTBOX = ("mongoose@8", "@opentelemetry/api@1", "@opentelemetry/sdk-trace-node@2")
 
 
@@ -39,6 +42,7 @@ def project(client_packages, tmp_path_factory):
         "--prefer-offline",
         *packages,
         *_TOOLS,
+        *_WEBPACK,
         *_OF_OUTBOX,
         cwd=folder,
     )
@@ -126,6 +130,20 @@ assert.throws(() => change.bsonId, /npm install bson/);
 _REQUIRE = "const require = process.getBuiltinModule('module').createRequire(import.meta.url);"
 """What the driver itself needs in an ES module."""
 _SUFFIXES = {"esm": "mjs", "cjs": "cjs"}
+_CLIENTS = ("mnc-client", "./vendored/mnc-client.mjs")
+
+_EXTERNALS = {
+    "bundled": [],
+    "external": ["mongodb", "bson"],
+    "external but bson": ["mongodb"],
+    "absent": [{"mongodb": "node-commonjs mongodb", "bson": "node-commonjs bson"}],
+}
+"""webpack's `externals`. It warns about any other package that isn't installed."""
+
+_WEBPACK_CASES = [
+    (kind, driver, "mnc-client")
+    for kind, driver in (("cjs", "external"), ("esm", "external"), ("cjs", "absent"))
+]
 
 
 def _application(project, folder, client, driver):
@@ -143,8 +161,8 @@ def _run_from_elsewhere(bundle):
     run_tool("node", "--eval", f"import({json.dumps(str(bundle))})", cwd="/")
 
 
-@pytest.mark.parametrize("client", ["mnc-client", "./vendored/mnc-client.mjs"])
-@pytest.mark.parametrize("driver", ["bundled", "external", "external but bson", "absent"])
+@pytest.mark.parametrize("client", _CLIENTS)
+@pytest.mark.parametrize("driver", _EXTERNALS)
 @pytest.mark.parametrize("kind", _SUFFIXES)
 def test_a_bundle_has_the_drivers_bson_types(project, tmp_path, kind, driver, client):
     """Without the driver and `bson`, only the BSON fields fail."""
@@ -170,6 +188,39 @@ def test_rollup_bundles_a_vendored_client_without_plugins(project, tmp_path, kin
     bundle = tmp_path / f"dist/app.{_SUFFIXES[kind]}"
     options = (f"--format={kind}", f"--file={bundle}")
     run_tool(project / "node_modules/.bin/rollup", "app.mjs", *options, cwd=tmp_path)
+    _run_from_elsewhere(bundle)
+
+
+@pytest.mark.parametrize(
+    ("kind", "driver", "client"),
+    [
+        *_WEBPACK_CASES,
+        *variants(
+            *(it for it in product(_SUFFIXES, _EXTERNALS, _CLIENTS) if it not in _WEBPACK_CASES)
+        ),
+    ],
+)
+def test_webpack_bundles_the_client_without_warnings(project, tmp_path, kind, driver, client):
+    """Strict builds fail on a warning. The driver has its own, about its optional packages."""
+    _application(project, tmp_path, client, driver)
+    bundle = tmp_path / f"dist/app.{_SUFFIXES[kind]}"
+    config = {
+        "mode": "production",
+        "target": "node20",
+        "entry": "./app.mjs",
+        "output": {"filename": bundle.name, "module": kind == "esm"},
+        "experiments": {"outputModule": kind == "esm"},
+        "optimization": {"minimize": False},
+        "externals": _EXTERNALS[driver],
+        "externalsType": "module" if kind == "esm" else "commonjs",
+    }
+    ignored = r"ignoreWarnings: [{module: /node_modules\/mongodb\//}]"
+    (tmp_path / "webpack.config.cjs").write_text(
+        f"module.exports = {{...{json.dumps(config)}, {ignored}}};"
+    )
+    run_tool(project / "node_modules/.bin/webpack", "--fail-on-warnings", cwd=tmp_path)
+    if "external" not in driver:
+        shutil.rmtree(tmp_path / "node_modules")
     _run_from_elsewhere(bundle)
 
 
