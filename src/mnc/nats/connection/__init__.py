@@ -16,5 +16,5 @@
 | `wire_format` | NATS's wire protocol, and the subjects of JetStream's API |
 | `client` | nats-py's client, with workarounds that override its private methods |
 | `transports` | how that client reads and writes TCP connections and WebSockets |
-| `newer_pythons` | trio-asyncio, with the patches for Python 3.14 and 3.15 |
+| `newer_pythons` | trio-asyncio, with the patches for Python 3.14 and newer |
 """
