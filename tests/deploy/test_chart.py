@@ -2,6 +2,7 @@
 
 import json
 import re
+import shutil
 import subprocess
 
 import jsonschema
@@ -115,3 +116,20 @@ def test_alerts_select_pods_by_the_name_of_the_helm_release(tmp_path):
 def test_missing_monitoring_values_render_the_same_manifests_as_the_defaults(tmp_path):
     """`helm upgrade --reuse-values` supplies no defaults for values that the old chart lacked."""
     assert templated({"monitoring": None}, tmp_path) == templated({}, tmp_path)
+
+
+def test_the_documented_steps_open_the_ports_of_atlas(tmp_path):
+    """Helm replaces the whole list of ports, so the example must keep the others too."""
+    section = (ROOT / "docs/connect.md").read_text().partition("### Atlas")[2]
+    values, patches = map(yaml.safe_load, re.findall(r"```yaml\n(.*?)```", section, re.DOTALL)[:2])
+    of_helm = _deployed(values, tmp_path)["NetworkPolicy"]
+    copy = shutil.copytree(ROOT / ".k8s", tmp_path / "k8s")
+    overlay = copy / "overlays/production/kustomization.yaml"
+    kustomization = yaml.safe_load(overlay.read_text())
+    kustomization["patches"] += patches
+    overlay.write_text(yaml.safe_dump(kustomization))
+    policies = [it for it in rendered(overlay.parent) if it["kind"] == "NetworkPolicy"]
+    (of_kustomize,) = [it for it in policies if it["metadata"]["name"] == "mnc"]
+    for policy in (of_helm, of_kustomize):
+        ports = {it["port"] for rule in policy["spec"]["egress"] for it in rule["ports"]}
+        assert ports == {53, 4222, 27015, 27016, 27017}
