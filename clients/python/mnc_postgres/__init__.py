@@ -19,6 +19,7 @@ Changes flow from `mnc_client.changes` through `plan`, which reduces a batch to 
     pool, nats_connection   the connections, whose credentials `secret_files` reads
     urls                    their URLs, in which a password may lack its percent-encoding
     liveness, name_lookup   the deadlines for a silent Postgres, and for DNS
+    reconnecting            workarounds for nats-py; a generated copy of those in mnc
     nats_context            the settings in a context of the `nats` command
     websocket               NATS behind a proxy that only passes HTTP
     errors                  what each error means, and what to do about it

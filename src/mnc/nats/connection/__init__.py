@@ -15,6 +15,7 @@
 | `hub_limit` | the message size that the hub behind a leaf node allows |
 | `wire_format` | NATS's wire protocol, and the subjects of JetStream's API |
 | `client` | nats-py's client, with workarounds that override its private methods |
+| `reconnecting` | the workarounds that the Postgres sink shares, which gets a copy |
 | `transports` | how that client reads and writes TCP connections and WebSockets |
 | `newer_pythons` | trio-asyncio, with the patches for Python 3.14 and newer |
 """

@@ -1,16 +1,12 @@
-"""The NATS client reconnects without leaking tasks, and delivers messages to subscribers."""
+"""The NATS client of mnc delivers messages to subscribers, and sends data in order."""
 
 import asyncio
-import gc
 import random
 import socket
-from contextlib import suppress
-from functools import partial
 from itertools import pairwise
 from operator import attrgetter
 from urllib.parse import urlparse
 
-import nats.errors
 import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
@@ -22,105 +18,6 @@ from mnc.nats.connection.client import PatchedClient
 from mnc.nats.connection.newer_pythons import trio_asyncio
 from mnc.nats.connection.subscriptions import Subscriptions
 from mnc.nats.connection.transports import DirectTransport, pass_on
-
-_INFO = b'INFO {"server_id":"x","version":"2.10.0","proto":1,"max_payload":1048576}\r\n'
-_CLIENTS = 20
-_RNG = random.Random(5)
-
-
-class _Connection(asyncio.Protocol):
-    """A fake server connection that answers up to three pings and then aborts."""
-
-    def connection_made(self, transport):
-        self._transport = transport
-        self._pings = _RNG.randint(0, 3)
-        transport.write(_INFO)
-
-    def data_received(self, data):
-        if b"PING" not in data:
-            return
-        self._pings -= 1
-        if self._pings >= 0:
-            self._transport.write(b"PONG\r\n")
-        if self._pings <= 0:
-            delay_s = _RNG.choice([0, 0.001, 0.002])
-            asyncio.get_running_loop().call_later(delay_s, self._transport.abort)
-
-
-async def _flush(client):
-    with suppress(nats.errors.Error, TimeoutError):
-        await client.flush(3)
-
-
-async def _ignore(_):
-    pass
-
-
-async def _live(url):
-    client = PatchedClient()
-    await client.connect(
-        [url],
-        max_reconnect_attempts=-1,
-        reconnect_time_wait=0.001,
-        error_cb=_ignore,
-        reconnected_cb=partial(_flush, client),
-    )
-    await asyncio.sleep(_RNG.uniform(0, 1))
-    await client.close()
-
-
-@pytest.mark.slow
-def test_randomly_dropped_connections_leak_no_asyncio_tasks():
-    """Reconnecting must also raise no unhandled error, which would terminate the session."""
-    errors = []
-
-    async def main():
-        loop = asyncio.get_running_loop()
-        loop.set_exception_handler(lambda _, context: errors.append(context))
-        server = await loop.create_server(_Connection, "127.0.0.1", 0)
-        url = "nats://{}:{}".format(*server.sockets[0].getsockname())
-        async with server, asyncio.timeout(30):
-            await asyncio.gather(*(_live(url) for _ in range(_CLIENTS)))
-        assert len(asyncio.all_tasks()) == 1
-        gc.collect()
-
-    trio_asyncio.run(trio_asyncio.aio_as_trio(main))
-    assert errors == []
-
-
-def test_closing_the_client_after_a_rejected_login_closes_its_socket():
-    """No socket leaks if a connection attempt is cancelled just as NATS rejects the login.
-
-    nats-py first marks its client as closed, and then closes the socket. A cancellation between the
-    two steps leaves the socket open, so mnc's `close()` must close the socket even if the client
-    already counts as closed.
-    """
-    has_gone = asyncio.Event()
-
-    async def refuse(reader, writer):
-        writer.write(_INFO)
-        await reader.readline()
-        writer.write(b"-ERR 'Authorization Violation'\r\n")
-        await reader.read()
-        has_gone.set()
-        writer.close()
-
-    async def main():
-        server = await asyncio.start_server(refuse, "127.0.0.1", 0)
-        url = "nats://{}:{}".format(*server.sockets[0].getsockname())
-
-        async def cancel(_):
-            connecting.cancel()
-
-        async with server, asyncio.timeout(5):
-            client = PatchedClient()
-            connecting = asyncio.create_task(client.connect([url], error_cb=cancel))
-            await asyncio.wait({connecting})
-            await client.close()
-            await has_gone.wait()
-
-    trio_asyncio.run(trio_asyncio.aio_as_trio(main))
-
 
 _HEADERS = b"NATS/1.0\r\nKind: x\r\n\r\n"
 _OTHERS = [b"+OK\r\n", b"PONG\r\n", b"MSG s 77 1\r\nx\r\n"]
