@@ -2,6 +2,8 @@
 
 import asyncio
 import ssl
+import subprocess
+import sys
 
 import pytest
 from cryptography import x509
@@ -62,3 +64,17 @@ def test_a_private_ca_without_the_key_usage_extension_is_accepted(
     assert not asyncio.run(connects())
     monkeypatch.setenv("SSL_CERT_FILE", path)
     assert asyncio.run(connects())
+
+
+@pytest.mark.skipif(sys.version_info < (3, 13), reason="urllib3 is only strict from Python 3.13 on")
+def test_the_exporter_of_traces_is_not_strict_either():
+    """It runs in another process, because the patch applies to all users of urllib3."""
+    script = """
+import ssl
+from urllib3.util import create_urllib3_context
+from mnc.telemetry.otel import OpenTelemetryTracing
+assert create_urllib3_context().verify_flags & ssl.VERIFY_X509_STRICT
+OpenTelemetryTracing.from_environment()
+assert not create_urllib3_context().verify_flags & ssl.VERIFY_X509_STRICT
+"""
+    subprocess.run([sys.executable, "-c", script], check=True)
