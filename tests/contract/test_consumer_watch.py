@@ -142,6 +142,65 @@ async def test_each_poll_lists_one_page_of_consumers_and_a_lagging_consumer_is_s
     assert (stream.watch.count, len(statuses), statuses[0]["name"]) == (301, 100, "last")
 
 
+@pytest.mark.slow
+async def test_deleting_consumers_between_two_pages_hides_no_other_consumer(stream, monkeypatch):
+    """The deletions move later consumers onto the first page, which has already been read."""
+    names = [f"worker{it:03}" for it in range(300)]
+    for name in names:
+        await stream.add(name, "users")
+    page, doomed = ConsumerLister.page, []
+
+    async def after_deletions(lister, offset):
+        while offset and doomed:
+            subject = f"$JS.API.CONSUMER.DELETE.{stream.api.stream}.{doomed.pop()}"
+            await stream.api.session.request(subject, b"", timeout_s=10)
+        return await page(lister, offset)
+
+    async def add_doomed(count):
+        doomed.extend(f"reader{it}" for it in range(count))
+        for name in doomed:
+            await stream.add(name, "users")
+
+    monkeypatch.setattr(ConsumerLister, "page", after_deletions)
+    for count in (10, 100):
+        await add_doomed(count)
+        listed, _ = await ConsumerLister(stream.api).all()
+        assert [it.name for it in listed if it.name.startswith("worker")] == names
+        await add_doomed(count)
+        passes = stream.watch.passes
+        while stream.watch.passes == passes:
+            await stream.look(times=1)
+        assert {it.name for it in stream.watch.workers} >= {*names}
+
+
+@pytest.mark.parametrize("has_config", [False, True], ids=["no answer", "offline"])
+async def test_a_consumer_that_stops_answering_keeps_its_backlog_and_its_problem(
+    stream, monkeypatch, has_config
+):
+    at_s = await stream.write("users")
+    await stream.add("stuck", "users")
+    await stream.add("idle", "movies")
+    await stream.take("stuck", acknowledges=False)
+    assert await stream.look(at_s=at_s + 7000) == {"stuck": "consumer_stuck"}
+    page = ConsumerLister.page
+
+    async def without_answers(lister, offset):
+        real = await page(lister, offset)
+        zeros = [it._replace(backlog=0, unacknowledged=0, is_offline=True) for it in real.consumers]
+        return real._replace(consumers=zeros * has_config, silent=[*real.names])
+
+    def rows():
+        return [(it["state"], it["backlog"]) for it in stream.watch.worker_statuses()]
+
+    with monkeypatch.context() as patch:
+        patch.setattr(ConsumerLister, "page", without_answers)
+        assert await stream.look(at_s=at_s + 7010) == {"stuck": "consumer_stuck"}
+        assert rows() == [("unknown", 1), ("unknown", 0)]
+        assert [it["name"] for it in stream.watch.statuses()] == ["stuck"]
+    await stream.look(at_s=at_s + 7020)
+    assert rows() == [("stuck", 1), ("caught up", 0)]
+
+
 async def test_deleting_an_unacknowledged_event_is_reported_as_a_loss_for_its_consumer(stream):
     await stream.write("users")
     await stream.add("stuck", "users")

@@ -18,6 +18,7 @@ from mnc.telemetry.status import (
     Status,
     StreamStatus,
     WorkerStatus,
+    known_backlog,
 )
 from mnc.telemetry.troubles import grouped, severity_of
 
@@ -100,14 +101,18 @@ def time_left_cell(seconds: int | None) -> str:
     return format_duration(seconds) if seconds else "0 s"
 
 
+def count_cell(count: int | None) -> str:
+    """Return a number that may be unknown."""
+    return "-" if count is None else f"{count:,}"
+
+
 def filter_section(collections: Iterable[CollectionStatus], home: str) -> Section:
     """Return a row for each filter of each collection. Only a query counts what it drops."""
     rows = []
     for it in collections:
         for setting, value in it.get("filters", {}).items():
             count = it.get("events_dropped_by_query") if setting == "MONGO_QUERY" else None
-            dropped = "-" if count is None else f"{count:,}"
-            rows.append((without_home(it["collection"], home), setting, dropped, value))
+            rows.append((without_home(it["collection"], home), setting, count_cell(count), value))
     return Section("filters", ("collection", "setting", "dropped", "value"), rows)
 
 
@@ -148,7 +153,7 @@ def worker_cells(stream: str, worker: WorkerStatus) -> Sequence[str]:
         worker["name"],
         format_names(worker["collections"]) or "-",
         worker["state"],
-        f"{worker['backlog']:,}",
+        count_cell(known_backlog(worker)),
         time_left_cell(worker["oldest_change_age_s"]),
         time_left_cell(worker["time_left_s"]),
     )
@@ -267,7 +272,7 @@ def collection_cells(status: CollectionStatus, home: str) -> Sequence[str]:
     return (
         without_home(status["collection"], home),
         state,
-        *("-" if count is None else f"{count:,}" for count in counts),
+        *map(count_cell, counts),
         "caught up" if status.get("lag_s") == 0 else format_lag(status.get("lag_s")),
     )
 

@@ -173,7 +173,7 @@ class ConsumerStatus(TypedDict):
     """The time until retention removes the oldest of these events; None if none is waiting."""
 
 
-WORKER_STATES: Final = ("stuck", "not running", "working", "caught up")
+WORKER_STATES: Final = ("stuck", "not running", "unknown", "working", "caught up")
 """The worst comes first."""
 
 
@@ -189,6 +189,7 @@ class WorkerStatus(TypedDict):
     state: str
     """One of WORKER_STATES."""
     backlog: int
+    """In the state `unknown`, the last known number, or 0; see `known_backlog`."""
     oldest_change_age_s: int | None
     """How long the oldest unhandled change has been in the stream; None if none is known."""
     time_left_s: int | None
@@ -203,6 +204,11 @@ class WorkerStatus(TypedDict):
     """As far as replicas have reported them, since the worker's consumers were created."""
     time_limit_s: NotRequired[int | None]
     """How long a change may wait for its batch and its call; None if that is short or unknown."""
+
+
+def known_backlog(worker: WorkerStatus) -> int | None:
+    """Return None for a 0 that would suggest that a worker without an answer is caught up."""
+    return worker["backlog"] or (None if worker["state"] == "unknown" else 0)
 
 
 class StreamStatus(TypedDict):

@@ -7,7 +7,7 @@ from typing import Final
 from prometheus_client.core import GaugeMetricFamily
 from prometheus_client.registry import Collector
 
-from mnc.telemetry.status import ConsumerStatus, StreamStatus, WorkerStatus
+from mnc.telemetry.status import ConsumerStatus, StreamStatus, WorkerStatus, known_backlog
 
 _GAUGES: Final[Sequence[tuple[str, str, Callable[[StreamStatus], float]]]] = (
     (
@@ -54,12 +54,12 @@ _WORKER_GAUGES: Final[Sequence[tuple[str, str, Callable[[WorkerStatus], float | 
     (
         "mnc_worker_backlog_messages",
         "The unhandled messages of a worker with all its partitions, or of a plain consumer.",
-        lambda worker: worker["backlog"],
+        known_backlog,
     ),
     (
         "mnc_worker_oldest_change_age_seconds",
         "How long a worker's oldest unhandled change has waited; 0 if it has none.",
-        lambda worker: worker["oldest_change_age_s"] or 0,
+        lambda it: it["oldest_change_age_s"] or (None if it["state"] == "unknown" else 0),
     ),
     (
         "mnc_worker_failing_changes",
@@ -109,7 +109,7 @@ class StreamMetrics(Collector):
             yield gauge
         gauge = GaugeMetricFamily(
             "mnc_worker_state",
-            "1 for a worker's present state: caught up, working, stuck or not running.",
+            "1 for a worker's present state: caught up, working, stuck, not running or unknown.",
             labels=["stream", "worker", "collections", "state"],
         )
         for stream, it in workers:

@@ -7,7 +7,7 @@ const INTERVAL_MS = 2000;
 const TIMEOUT_MS = 5000;
 const ROWS = 50;
 const EVENTS = 20;
-const WORKER_LEVELS = { stuck: "error", "not running": "warning" };
+const WORKER_LEVELS = { stuck: "error", "not running": "warning", unknown: "warning" };
 
 const numbers = new Intl.NumberFormat("en", { maximumFractionDigits: 1 });
 const rates = new Intl.NumberFormat("en", { notation: "compact", maximumFractionDigits: 1 });
@@ -132,7 +132,7 @@ function workerRow(worker, stream) {
     ".owner": facts.filter(Boolean).join(" · "),
     ".state": state,
     ".note": diagnosis ?? "",
-    ".backlog": numbers.format(backlog),
+    ".backlog": state === "unknown" && !backlog ? duration(null) : numbers.format(backlog),
     ".oldest": duration(oldest_change_age_s),
     ".expiry": timeLeft(time_left_s),
   });
