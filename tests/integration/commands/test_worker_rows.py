@@ -6,6 +6,7 @@ import pytest
 from tests.support.jetstream import ask_jetstream
 from tests.support.nats_cluster import NatsCluster, deploy_replicated
 from tests.support.waiting import wait_until
+from tests.support.worker import RunningWorker
 
 
 def _listed(deployment):
@@ -19,13 +20,74 @@ def _served(connector):
     return {(usage["stream"], it["name"]): it for usage in streams for it in usage["workers"]}
 
 
-def _add_consumer(deployment, name, subject, **config):
-    stream = deployment.stream
+def _add_consumer(deployment, name, subject, *, stream=None, **config):
+    stream = stream or deployment.stream
     config |= {"durable_name": name, "filter_subject": f"{stream}.{subject}"}
     body = {"stream_name": stream, "config": {"ack_policy": "explicit", **config}}
     answer = ask_jetstream(deployment.nats_url, f"CONSUMER.CREATE.{stream}.{name}", body)
     assert "error" not in answer, answer
     return answer
+
+
+def _diagnoses(connector):
+    return {key: it["diagnosis"] for key, it in _served(connector).items() if it["diagnosis"]}
+
+
+@pytest.mark.short_timers("watches")
+def test_the_row_of_a_worker_says_that_its_collection_has_moved_to_another_stream(
+    deploy, start_own_nats, tmp_path
+):
+    """The worker's namesake in the new stream is served, and so is another collection's reader."""
+    config = tmp_path / "mnc.toml"
+    config.write_text("")
+    deployment = deploy(
+        nats_server=start_own_nats(), collections=("users", "orders"), MNC_CONFIG=str(config)
+    )
+    old, connector = deployment.stream, deployment.start_ready()
+    deployment.db.users.insert_one({"_id": 1})
+    with RunningWorker(deployment) as worker:
+        worker.wait_for([1])
+    _add_consumer(deployment, "everything", ">")
+    _add_consumer(deployment, "shipping", "orders.>")
+    connector.terminate()
+    config.write_text('collections = [{match = "users", nats_stream_name = "audit"}]')
+    connector = deployment.start_ready()
+    _add_consumer(deployment, "mailer", "users.>", stream="audit")
+
+    why = "cut off; gets no new changes of users: with these settings, users is published to stream"
+    expected = dict.fromkeys([(old, "mailer"), (old, "everything")], f"{why} audit")
+    wait_until(lambda: len(_served(connector)) == 4, timeout_s=60, what="all rows")
+    wait_until(lambda: "consumer_cut_off" in connector.get("/status").text, what="the problem")
+    assert (old, "mailer") in _diagnoses(connector)
+    wait_until(lambda: _diagnoses(connector) == expected, timeout_s=60, what="the diagnoses")
+
+    def listed():
+        rows = map(json.loads, deployment.run("workers", "--json").stdout.splitlines())
+        return {(it["stream"], it["name"]): it["diagnosis"] for it in rows if it["diagnosis"]}
+
+    assert listed() == expected
+    assert why in deployment.run("workers", "show", "mailer", "--stream", old).stdout
+
+    connector.terminate()  # later, the old marker expires
+    ask_jetstream(deployment.nats_url, f"STREAM.PURGE.{old}", {"filter": f"{old}_position.users"})
+    assert listed()[old, "mailer"] == f"{why} audit"
+    del deployment.settings["MONGO_URI"]
+    assert listed() == {}
+
+
+def test_the_command_says_that_new_subjects_cut_a_consumer_off_only_if_it_has_the_settings(deploy):
+    """Without NATS_SUBJECT, it would compare a healthy consumer with the default subjects."""
+    subject = "{stream}.{operation}.{collection}.{id}"
+    deployment = deploy(collections=("users",), make_stream=False, NATS_SUBJECT=subject)
+    connector = deployment.start_ready()
+    deployment.db.users.insert_one({})
+    wait_until(lambda: connector.counted("events_published") == 1, what="the event")
+    _add_consumer(deployment, "report", "insert.users.*")
+    assert _listed(deployment)["report"]["diagnosis"] == ""
+    del deployment.settings["NATS_SUBJECT"]
+    assert "report: cut off; " in deployment.run("workers").stderr
+    del deployment.settings["MONGO_WATCH_COLLECTIONS"]
+    assert _listed(deployment)["report"]["diagnosis"] == ""
 
 
 @pytest.mark.short_timers("watches")

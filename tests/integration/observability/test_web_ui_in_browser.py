@@ -149,6 +149,21 @@ def test_the_whole_diagnosis_of_a_worker_fits_on_a_phone(open_tab):
         assert tab.overflowing("html, #workers .note") == []
 
 
+def test_no_worker_looks_healthy_if_it_is_cut_off_or_unknown(open_tab):
+    cut_off = {"diagnosis": "cut off; gets no new changes of orders"}
+    workers = [
+        worker_status("mailer", "orders") | cut_off,
+        worker_status("nightly", "orders", "not running") | cut_off | {"kind": "consumer"},
+        worker_status("report", "orders", "unknown"),
+    ]
+    usage = {"bytes": 1, "payload_bytes": 0, "oldest_event_age_s": 1, "full_in_s": None}
+    stream = {"stream": "cs", "replicas": 1, "workers": workers, **usage}
+    with serving(FakeProbes(state={"streams": [stream]})) as url:
+        tab = open_tab(url)
+        tab.sees("cut off", within="#workers")
+        assert tab.texts('#workers [data-level="warning"] .backlog') == ["0", "0", "\N{EN DASH}"]
+
+
 def test_every_problem_links_to_a_runbook_that_the_instance_serves(open_tab):
     state = {"troubles": [as_trouble(Problem(Kind.CONSUMER_STUCK))]}
     with (

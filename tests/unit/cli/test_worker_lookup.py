@@ -34,6 +34,6 @@ def test_a_worker_is_not_judged_by_a_part_of_its_consumers(monkeypatch, silent):
     lookup = _lookup(monkeypatch, silent)
     (worker,) = lookup.all()
     assert (worker.state, worker.diagnosis.split()[-1]) == ("unknown", silent)
-    assert lookup.named("mailer", needs_answers=False) == worker
+    assert lookup.for_display().named("mailer") == worker
     with pytest.raises(NatsUnavailableError, match=silent):
         lookup.named("mailer")

@@ -136,7 +136,7 @@ function workerRow(worker, stream) {
     ".oldest": duration(oldest_change_age_s),
     ".expiry": timeLeft(time_left_s),
   });
-  const mayRest = kind === "consumer" && state === "not running"; // such as a nightly job
+  const mayRest = kind === "consumer" && state === "not running" && !diagnosis; // such as a nightly job
   row.dataset.level = mayRest ? "busy" : (WORKER_LEVELS[state] ?? (diagnosis ? "warning" : "well"));
   return row;
 }
