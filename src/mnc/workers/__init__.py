@@ -12,6 +12,7 @@ consumer is treated as a worker with one partition.
 | `diagnosis` | puts into words what holds a worker up, and the remedy |
 | `pace` | tells losing ground from catching up |
 | `progress` | derives a worker's state and its losses from successive listings |
+| `partition_view` | describes each partition, and estimates the number of replicas |
 | `skipping` | decides which changes may be skipped |
 | `skip_note` | tells the replicas which changes were skipped |
 | `restart` | finds out what a new start would skip or repeat |
