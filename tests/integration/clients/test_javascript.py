@@ -237,7 +237,8 @@ def test_a_rejected_promise_or_a_timeout_in_a_handler_counts_as_a_failed_attempt
 def test_the_manuals_outbox_leads_from_a_transaction_to_an_ordered_and_traced_handler(
     project, deploy, start_own_nats
 ):
-    blocks = re.findall(r"```\w+\n(.*?)```", (_ROOT / "docs" / "outbox.md").read_text(), re.DOTALL)
+    guide = (_ROOT / "docs" / "outbox.md").read_text()
+    blocks = re.findall(r"```(?:toml|js)\n(.*?)```", guide, re.DOTALL)
     for name, block in zip(("mnc.toml", "shop.mjs", "billing.mjs"), blocks, strict=True):
         (project / name).write_text(block)
     deployment = deploy(
