@@ -405,7 +405,8 @@ class Kind(Enum):
     FILTER_INEFFECTIVE = _Definition(
         "warning",
         "a filter, an exclusion or a setting that names a field can't have its intended effect",
-        "correct the setting, and check the result with `mnc check` and `mnc preview`",
+        "correct the setting, and check the result with `mnc check` and `mnc preview`; if a "
+        "report about a field is a false alarm, run `mnc dismiss` with --fields",
         "events.md#filters-without-their-intended-effect",
     )
     SELECTION_INVALID = _Definition(

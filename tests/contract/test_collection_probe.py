@@ -1,14 +1,19 @@
 """While the application changes, broken settings are reported and correct ones are not."""
 
+import time
 from datetime import UTC, datetime
 from itertools import count
 
+import bson
 import pytest
+from bson.raw_bson import RawBSONDocument
 from tests.stage.single_instance import watching
 
+from mnc.encode.document_id import encode_document_id
 from mnc.model import Namespace, QueryEvidence
-from mnc.mongo.filters import misses
-from mnc.mongo.filters.collection_probe import CollectionProbe
+from mnc.mongo.filters.collection_probe import CollectionProbe, Seen
+from mnc.mongo.filters.record import FieldRecord
+from mnc.mongo.filters.sample import Sample
 
 _CAR = {"kind": "car", "ssn": "1", "seats": 4, "owner": {"city": "Rome"}, "parts": [{"sku": "a"}]}
 _QUERY = {"mongo_query": {"kind": "car"}}
@@ -32,6 +37,11 @@ def _insert(without=None, **fields):
     return lambda cars: cars.insert_many(dict(car) for _ in range(30))
 
 
+def _insert_with_latin1_name(cars):
+    raw = bson.encode({"kind": "car", "s?cu": "1"}).replace(b"s?cu", b"s\xe9cu")
+    cars.insert_many(RawBSONDocument(raw) for _ in range(30))
+
+
 def _hiding(fields):
     return {"mongo_exclude_fields": fields}
 
@@ -44,11 +54,12 @@ def _images(*, enabled):
 _RENAME_TWO = _update(rename={"ssn": "a", "kind": "b"})
 
 # The settings, what happens to 30 cars, and a part of the report. A probe follows each step. A step
-# that is the name of an operation stands for a published event.
+# that is the name of an operation stands for a published event, and "backlog" for an old insert.
 _BROKEN = {
     "query, renamed": (_QUERY, [_rename("kind", "_t"), "delete"], "which now have _t"),
     "query, slow migration": (_QUERY, [_insert("kind", _t="car"), "update"], "now have _t"),
-    "query, no longer written": (_QUERY, ["insert", _insert("kind")], "has vanished"),
+    "query, all processed": (_QUERY, [_update(unset={"kind": 1})], "and the oldest documents"),
+    "query, old inserts arrive late": (_QUERY, [_rename("kind", "_t"), "backlog"], "now have _t"),
     "query, removed": (_QUERY, [_update(unset={"kind": 1}), _insert("kind")], "has vanished"),
     "query, retyped": (_QUERY, [_update(set={"kind": 1})], "now has the type number"),
     "query, misspelt": ({"mongo_query": {"knid": "car"}}, [], "lack the field knid"),
@@ -78,7 +89,13 @@ _BROKEN = {
         [_rename("parts", "items")],
         "now have items.sku",
     ),
-    "header": ({"nats_header_fields": "kind"}, [_insert("kind")], "NATS_HEADER_FIELDS"),
+    "header": ({"nats_header_fields": "kind"}, [_update(unset={"kind": 1})], "NATS_HEADER_FIELDS"),
+    "hidden, allowed": (
+        _HIDDEN | {"mongo_include_fields": "seats,owner"},
+        [_rename("ssn", "owner.ssn")],
+        "now have owner.ssn",
+    ),
+    "hidden, not UTF-8": (_HIDDEN, [_insert_with_latin1_name], "now have s\ufffdcu"),
     "subject": (_SUBJECT | _PRE_IMAGES, [_rename("kind", "_t")], "kind of NATS_SUBJECT"),
     "subject, no images": (_SUBJECT | _PRE_IMAGES, [_images(enabled=False)], "for NATS_SUBJECT"),
     "payload": ({"nats_payload": "field:owner"}, [_rename("owner", "user")], "NATS_PAYLOAD"),
@@ -94,7 +111,7 @@ _CORRECT = {
         [_rename("kind", "_t")],
     ),
     "query, migration undone": (_QUERY, [_rename("kind", "_t"), _rename("_t", "kind")]),
-    "query, all processed": (_QUERY, [_update(unset={"kind": 1})]),
+    "query, only old ones have it": (_QUERY, ["insert", _insert("kind")]),
     "query, processed at once": (_QUERY, [_insert("kind", result="ok"), "insert"]),
     "query, emptied": (_QUERY, [lambda cars: cars.delete_many({})]),
     "pipeline, rare": (_FRAUD, ["insert"]),
@@ -112,26 +129,48 @@ _CORRECT = {
         {"mongo_exclude_fields": "owner.city"},
         [_insert(owner={**{f"k{it}": "a" for it in range(500)}, "city": "Rome"})],
     ),
+    "hidden, not allowed": (_HIDDEN | {"mongo_include_fields": "seats"}, [_rename("ssn", "a")]),
+    "header, not written by a job": ({"nats_header_fields": "kind"}, [_insert("kind")]),
     "header, optional": ({"nats_header_fields": "a"}, [_insert(a=1), _insert()]),
     "subject, repaired": (_SUBJECT | _PRE_IMAGES, [_images(enabled=False), _images(enabled=True)]),
     "optional images": (_QUERY | _PRE_IMAGES, [_images(enabled=False)]),
 }
 
 
+class _Owner:
+    """Probes the collection `cars` every 30 seconds, and keeps only the record when it restarts."""
+
+    def __init__(self, connection, database, settings):
+        self._connection, self._clock = connection, count(step=30)
+        self._namespace = Namespace(database.name, "cars")
+        self._start(settings, FieldRecord())
+
+    def _start(self, settings, record):
+        own = watching("cars", **settings).for_collection(self._namespace)
+        self.probe = CollectionProbe(self._connection, self._namespace, own, record)
+        self._settings, self.inserted = settings, []
+
+    def restart(self, settings=None):
+        self._start(settings or self._settings, self.probe.record)
+
+    @property
+    def reports(self):
+        return [it.reason("cars") for it in self.probe.record.reports]
+
+    def __call__(self, *operations):
+        published = dict.fromkeys(operations, time.time() + 1)
+        if published.pop("backlog", None):
+            published["insert"] = time.time() - 600
+        seen = Seen(QueryEvidence(), published, [*map(encode_document_id, self.inserted)])
+        return [*self.probe.run(seen, next(self._clock)).mistakes, *self.reports]
+
+
 @pytest.fixture
 def prober(mongo, mongo_connection):
-    """Provide a function that returns a probe for some settings. Probes are 30 seconds apart."""
-    cars = mongo.database.cars
-    _insert()(cars)
-    _images(enabled=True)(cars)
-
-    def build(settings):
-        namespace, clock = Namespace(mongo.database.name, "cars"), count(step=30)
-        own = watching("cars", **settings).for_collection(namespace)
-        probe = CollectionProbe(mongo_connection, namespace, own)
-        return lambda *published: probe.run(QueryEvidence(), published, next(clock))
-
-    return build
+    """Provide a function that returns an `_Owner` of 30 cars for some settings."""
+    _insert()(mongo.database.cars)
+    _images(enabled=True)(mongo.database.cars)
+    return lambda settings: _Owner(mongo_connection, mongo.database, settings)
 
 
 @pytest.mark.parametrize("case", [*_BROKEN, *_CORRECT])
@@ -145,9 +184,115 @@ async def test_only_a_broken_setting_is_reported(case, mongo, prober):
         else:
             step(mongo.database.cars)
             probe()
-    mistakes = probe().mistakes
+    mistakes, reports = probe(), probe.reports
     assert bool(mistakes) == bool(expected), mistakes
     assert all(it in str(mistakes) for it in expected), mistakes
+    assert all("`mnc dismiss cars --fields`" in it for it in reports)
+    probe.restart()
+    assert probe.reports == reports
+    if reports:
+        assert probe() == mistakes
+
+
+@pytest.mark.parametrize(("settings", "field"), [(_HIDDEN, "ssn"), (_PIPELINE, "kind")])
+async def test_a_rename_during_a_restart_is_reported_once(settings, field, mongo, prober):
+    probe = prober(settings)
+    probe("insert")
+    probe.restart()
+    _rename(field, "other")(mongo.database.cars)
+    probe()
+    (report,) = probe()
+    assert "now have other" in report
+
+
+@pytest.mark.parametrize(
+    ("settings", "is_fixed"),
+    [
+        (_hiding("ssn,taxId"), True),
+        (_hiding("taxId"), True),
+        (_HIDDEN | {"mongo_include_fields": "seats"}, True),
+        (_hiding("ssn,seats"), False),
+        ({"mongo_mask_fields": "ssn:redact"}, False),
+    ],
+)
+async def test_only_settings_that_stop_a_leak_end_its_report(settings, is_fixed, mongo, prober):
+    probe = prober(_HIDDEN)
+    probe()
+    _rename("ssn", "taxId")(mongo.database.cars)
+    probe()
+    assert probe()
+    probe.restart(settings)
+    assert bool(probe()) != is_fixed
+
+
+async def test_a_report_outlasts_an_empty_collection(mongo, prober):
+    probe = prober(_FRAUD | _HIDDEN)
+    probe()
+    _rename("ssn", "taxId")(mongo.database.cars)
+    probe()
+    reports = probe()
+    mongo.database.cars.delete_many({})
+    probe.restart()
+    assert (len(reports), probe()) == (2, reports)
+
+
+async def test_a_rare_field_is_reported_until_the_filter_first_passes_an_event(prober):
+    probe = prober(_FRAUD)
+    (report,) = probe()
+    assert "$exists" in report
+    assert probe("insert") == []
+    probe.restart()
+    assert probe() == []
+    probe.restart({"mongo_pipeline": [{"$match": {"fullDocument.fruad": True}}]})
+    assert "fruad" in str(probe())
+
+
+async def test_a_listed_field_that_has_appeared_is_not_reported_again(mongo, prober):
+    probe = prober({"mongo_include_fields": "rare"})
+    assert probe()
+    mongo.database.cars.insert_one({"rare": 1})
+    assert probe() == []
+    mongo.database.cars.delete_one({"rare": 1})
+    probe.restart()
+    assert probe() == []
+
+
+async def test_a_dismissal_covers_only_its_field_and_setting(mongo, prober):
+    probe = prober(_hiding("ssn,kind") | {"mongo_ignore_updates_of": "ssn"})
+    probe()
+    probe.probe.dismissed = {("MONGO_EXCLUDE_FIELDS", "ssn")}
+    _RENAME_TWO(mongo.database.cars)
+    probe()
+    assert sorted(it.partition(" was")[0] for it in probe()) == [
+        "the field kind of MONGO_EXCLUDE_FIELDS",
+        "the field ssn of MONGO_IGNORE_UPDATES_OF",
+    ]
+
+
+async def test_inserts_reveal_a_rename_where_the_natural_order_is_not_age(mongo, mongo_connection):
+    """After a restart, the old documents at the end of that order don't end the report."""
+    by_id = {"key": {"_id": 1}, "unique": True}
+    cars = mongo.database.create_collection("cars", clusteredIndex=by_id)
+    cars.insert_many({"_id": it, "ssn": "1"} for it in (*range(30), *range(100, 130)))
+    probe = _Owner(mongo_connection, mongo.database, _HIDDEN | {"mongo_query": {"a": None}})
+    probe()
+    probe.inserted = cars.insert_many({"_id": it, "tax": "1"} for it in range(50, 70)).inserted_ids
+    probe()
+    (report,) = probe()
+    assert "now have tax" in report
+    probe.restart()
+    assert probe() == [report]
+    probe.inserted = cars.insert_many({"_id": it, "ssn": "1"} for it in range(70, 90)).inserted_ids
+    assert probe() == []
+
+
+@pytest.mark.parametrize("layout", ["sharded", "clustered"])
+async def test_inserted_documents_are_found_by_ids_of_any_type(layout, mongo, mongo_connection):
+    ids = [1, "a", bson.ObjectId(), {"a": 1, "b": "$c"}, bson.Binary(bytes(16), 4)]
+    mongo.database.cars.insert_many({"_id": it} for it in (*ids, 2))
+    cars = Namespace(mongo.database.name, "cars")
+    sample = Sample.with_ids(mongo_connection, cars, layout, [*ids, "deleted"])
+    assert sample.then({"$count": "found"}).read() == [{"found": len(ids)}]
 
 
 async def test_a_repeated_probe_reads_twenty_documents(
@@ -170,16 +315,7 @@ async def test_a_repeated_probe_reads_twenty_documents(
     assert commands == [("aggregate", {"$limit": 20})]
 
 
-async def test_a_field_that_may_be_rare_gets_only_a_hint(mongo, prober, monkeypatch):
-    """The collection is too large to be searched. A wrong type is a mistake all the same."""
-    monkeypatch.setattr(misses, "_SEARCH_S", 1e-9)
-    mongo.database.cars.insert_many({} for _ in range(1000))
-    found = prober(_FRAUD)()
-    assert (found.mistakes, "fraud" in str(found.hints)) == ([], True)
-    assert prober({"mongo_query": {"seats": "4"}})().mistakes
-
-
 @pytest.mark.usefixtures("no_table_scans")
 async def test_probes_work_where_table_scans_are_forbidden(mongo, prober):
     mongo.database.cars.insert_many({} for _ in range(1000))
-    assert prober({"mongo_query": {"seats": "4"}})().mistakes
+    assert prober({"mongo_query": {"seats": "4"}})()

@@ -102,13 +102,11 @@ async def test_a_list_of_fields_needs_one_that_the_collection_has(causes):
     assert causes(mongo_watch_updates_of="address", mongo_watch_operations="insert") == []
 
 
-async def test_a_field_that_is_too_rare_for_the_sample_is_no_mistake(causes, mongo, monkeypatch):
-    monkeypatch.setattr(misses, "_SEARCH_S", 60)
+async def test_a_field_outside_of_the_sample_is_reported_whatever_the_size(causes, mongo):
+    """A search of all documents would make the verdict depend on the server's speed."""
     mongo.database.jobs.insert_many({"failed": True} if it == 600 else {} for it in range(1200))
-    assert causes(mongo_pipeline=[{"$match": {"fullDocument.failed": True}}]) == []
-    assert causes(mongo_query={"failed": False}) == []
-    assert causes(mongo_query={"failed": True, "a": 1}) == ["the documents lack the field a"]
-    assert causes(mongo_query={"failed": True}, mongo_watch_updates_of="failed") == []
+    assert causes(mongo_query={"failed": True}) == ["the documents lack the field failed"]
+    assert causes(mongo_query={"failed": {"$exists": True, "$eq": True}}) == [""]
 
 
 async def test_an_empty_collection_is_judged_by_a_dropped_document(causes, mongo):

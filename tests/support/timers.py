@@ -17,6 +17,12 @@ TIMERS = {
         "nats.connection.optional_requests._RETRY.max_s": 1,
         "nats.connection.optional_requests._DENIED_WITHIN_S": 0.5,
     },
+    "fields": {
+        "mongo.filters.drift._PATIENCE_S": 1,
+        "service.health.field_watch._POLL_S": 0.5,
+        "service.health.field_watch._PROBE_S": 0.5,
+        "service.health.field_watch._REST_S": 0.2,
+    },
     "freshness": {"service.freshness._INTERVAL_S": 0.3, "service.freshness._NO_RESPONDERS_S": 0.2},
     "notices": {
         "service.notices._INTERVAL_S": 0.5,

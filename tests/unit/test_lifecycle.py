@@ -27,7 +27,7 @@ def test_each_polling_job_sees_each_collection_state_change_once():
     assert lanes.changes("kv") == {_USERS: users, _ORDERS: None, _MOVIES: movies}
 
 
-def test_polling_jobs_are_notified_of_a_collection_start_or_drop_but_not_of_an_insert():
+def test_polling_jobs_are_notified_of_a_collection_start_or_drop_but_not_of_each_insert():
     """A background job that polls the lanes gets those that have started or published a drop.
 
     One such job keeps a copy of each collection in a NATS key-value bucket. It must check the
@@ -39,7 +39,10 @@ def test_polling_jobs_are_notified_of_a_collection_start_or_drop_but_not_of_an_i
     lanes.changes("kv")
     users.acquired(checkpoint(1, stream_seq=0))
     assert lanes.changes("kv") == {_USERS: users}
-    users.stored([SimpleNamespace(operation="insert")])
+    insert = SimpleNamespace(operation="insert", committed_at_s=0)
+    users.stored([insert])
+    assert lanes.changes("kv") == {_USERS: users}  # the first one shows that a filter works
+    users.stored([insert])
     assert lanes.changes("kv") == {}
-    users.stored([SimpleNamespace(operation="drop")])
+    users.stored([SimpleNamespace(operation="drop", committed_at_s=0)])
     assert lanes.changes("kv") == {_USERS: users}

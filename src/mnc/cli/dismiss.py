@@ -1,18 +1,21 @@
-"""`mnc dismiss`: stop reporting losses that no snapshot is going to repair."""
+"""`mnc dismiss`: stop reporting losses that no snapshot is going to repair, or fields."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 
 import click
 import trio
 
-from mnc.cli.collection_arguments import named_collections
+from mnc.cli.collection_arguments import expand_globs, named_collections
 from mnc.cli.command_settings import SETTINGS_HELP, command_settings
 from mnc.cli.output import print_json, print_line, tell
 from mnc.config import Settings
 from mnc.json_text import to_json
-from mnc.model import DISCOVERY_NAME
+from mnc.model import DISCOVERY_NAME, Namespace
+from mnc.mongo.checkpoints.field_records import MongoFieldRecords
 from mnc.mongo.checkpoints.losses import Loss, MongoLosses
 from mnc.mongo.connection.client import MongoConnection
+from mnc.mongo.filters.record import FieldKey
+from mnc.problems import Kind
 
 
 @click.command(epilog=SETTINGS_HELP)
@@ -25,13 +28,21 @@ from mnc.mongo.connection.client import MongoConnection
     is_flag=True,
     help="Dismiss the losses of globs, which name a database or the whole deployment.",
 )
+@click.option(
+    "--fields",
+    is_flag=True,
+    help="Dismiss the reports about fields instead of the losses. Collections may be globs.",
+)
 @click.option("--all", "everything", is_flag=True, help="Dismiss all losses of this connector.")
-@click.option("--json", "as_json", is_flag=True, help="Print a line of JSON for each loss.")
+@click.option(
+    "--json", "as_json", is_flag=True, help="Print a line of JSON for each loss or field."
+)
 def dismiss(
     collections: tuple[str, ...],
     worker: str | None,
     *,
     discovery: bool,
+    fields: bool,
     everything: bool,
     as_json: bool,
 ) -> None:
@@ -39,8 +50,20 @@ def dismiss(
 
     A loss is a skipped gap, a lost stream, events that a consumer has missed, or events that may
     have been repeated. Dismissing it publishes nothing: to bring consumers up to date, run
-    `mnc snapshot` instead. Other problems can't be dismissed, and end with their cause.
+    `mnc snapshot` instead.
+
+    With --fields, accept the fields that `filter_ineffective` reports as absent, vanished or of
+    another type. Such a field is never reported again for that collection and setting, even after a
+    real rename. Other problems can't be dismissed, and end with their cause.
     """
+    if fields:
+        if worker or discovery or everything == bool(collections):
+            raise click.UsageError(
+                "--fields needs either collection names or --all, and can't be combined with "
+                "--worker or --discovery"
+            )
+        _dismiss_fields(command_settings(), collections, as_json=as_json)
+        return
     everything |= bool(worker) and not (collections or discovery)
     if everything == bool(collections or discovery):
         raise click.UsageError(
@@ -82,5 +105,42 @@ async def _dismiss(settings: Settings, is_chosen: Callable[[Loss], bool]) -> Seq
     recorded = await store.in_streams(settings.streams, settings.selections)
     chosen = sorted(filter(is_chosen, recorded), key=lambda it: it.namespace)
     await store.remove(chosen)
+    await mongo.close()
+    return chosen
+
+
+def _dismiss_fields(settings: Settings, arguments: Sequence[str], *, as_json: bool) -> None:
+    """Dismiss the reports of some collections; of all if there are no `arguments`."""
+    named = named_collections(settings, expand_globs(settings, arguments)) if arguments else ()
+    dismissed = trio.run(_store_dismissals, settings, frozenset(named))
+    code = Kind.FILTER_INEFFECTIVE.code
+    for namespace in sorted(dismissed):
+        for setting, path in dismissed[namespace]:
+            if as_json:
+                line = {"collection": str(namespace), "dismissed": code}
+                print_json(to_json({**line, "setting": setting, "field": path}))
+            else:
+                key = settings.key_of(namespace)
+                print_line(f"{key}: dismissed {code} for the field {path} of {setting}")
+    quiet = [
+        key for it in named if it not in dismissed and (key := settings.key_of(it)) in arguments
+    ]
+    for key in quiet:
+        tell(f"{key} has no report about a field; `mnc status` lists the problems")
+    if not (dismissed or quiet):
+        tell("there is no such report about a field")
+
+
+async def _store_dismissals(
+    settings: Settings, named: Collection[Namespace]
+) -> Mapping[Namespace, Sequence[FieldKey]]:
+    mongo = MongoConnection.of(settings, app_name="mnc")
+    store, chosen = MongoFieldRecords(mongo, settings), {}
+    for namespace, (record, dismissed) in (await store.read_reported()).items():
+        is_chosen = namespace in named if named else settings.selections.wants(namespace)
+        fields = {(it.setting, path) for it in record.reports for path in it.paths} - dismissed
+        if is_chosen and fields:
+            chosen[namespace] = sorted(fields)
+    await store.dismiss(chosen)
     await mongo.close()
     return chosen

@@ -11,6 +11,7 @@
 | `paced_search` | polling for requests without scanning all checkpoints |
 | `heartbeats` | how connectors that share the collection find each other |
 | `losses` | what consumers may lack, until it is repaired or dismissed |
+| `field_records` | what is known about a collection's fields, and which reports are dismissed |
 | `instance_reports` | the running instances' settings and problems |
 | `group_register` | the record of a cluster's Raft group |
 | `other_connector_tokens` | the resume tokens of an earlier connector, for `mnc migrate` |

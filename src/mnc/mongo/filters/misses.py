@@ -2,22 +2,22 @@
 
 A filter that passes nothing is a *miss*. That is normal for a query such as one for failed jobs.
 It is a mistake if it has a *cause*: the filter doesn't fit the collection's fields or their types.
+A field that no sampled document has may be misspelt or only rare. A sample can't tell which, so
+both are reported.
 """
 
 from collections.abc import Callable, Collection, Iterator, Sequence
-from contextlib import suppress
 from dataclasses import replace
 from itertools import islice
 from typing import Final, NamedTuple
 
-import pymongo
 from bson.raw_bson import RawBSONDocument
-from pymongo.errors import NetworkTimeout, OperationFailure
 
 from mnc.config import NO_PIPELINE, NO_QUERY, CollectionSettings, parse_query
 from mnc.config.filter_mistakes import rejects_all
 from mnc.errors import Reason
-from mnc.model import WRITES, Namespace, QueryEvidence
+from mnc.formatting import format_names
+from mnc.model import DOCUMENT_OPERATIONS, WRITES, Namespace, QueryEvidence
 from mnc.mongo.connection.client import MongoConnection
 from mnc.mongo.filters.expectations import (
     Expectation,
@@ -28,48 +28,63 @@ from mnc.mongo.filters.expectations import (
     without_unmet,
 )
 from mnc.mongo.filters.pipeline import adapted_stages
-from mnc.mongo.filters.sample import WIDE_SAMPLE, Sample
+from mnc.mongo.filters.record import ALLOW_LIST, remedy
+from mnc.mongo.filters.sample import Sample
 
 _MAX_EXPECTATIONS: Final = 20
 """A query may have thousands of conditions. The further ones are assumed to fit."""
 
-_SEARCH_S: Final = 1.0
-"""Enough to find a rare match with an index, or in a collection of moderate size."""
-
 _IF_NO_MATCH: Final = (
     "unless matches are rare, check the filter's field paths, values and types with `mnc preview`"
-)
-_IF_MISFIT: Final = (
-    "correct the setting, or move it to a [[collections]] section for the collections that it is "
-    "meant for"
 )
 
 
 class Miss(NamedTuple):
     """A filter that passes nothing of a collection. Its texts name fields, but no values."""
 
+    setting: str
     what: str
     """A sentence with `{}` in place of the collections."""
-    proofs: frozenset[str] = frozenset()
-    """The operations of which one published event shows that the filter works."""
     cause: str = ""
     """Why the filter can't pass anything; empty if it fits the collection."""
-    is_mistake: bool = False
-    """Whether there is a cause, and it can't be a field that is too rare to be found."""
+    paths: tuple[str, ...] = ()
+    """The fields of documents that the cause is about."""
 
-    def reason(self, collections: str) -> Reason:
-        """Return the text for some collections, with a remedy."""
+    def message(self, collections: str) -> str:
+        """Return the text for some collections."""
         what = self.what.format(collections)
-        if not self.cause:
-            return Reason(what, _IF_NO_MATCH)
-        return Reason(
-            f"{what}, because {self.cause}", _IF_MISFIT if self.is_mistake else _IF_NO_MATCH
-        )
+        return f"{what}, because {self.cause}" if self.cause else what
+
+    def reason(self, keys: Sequence[str]) -> Reason:
+        """Return the text for the collections with these keys, with a remedy."""
+        example = keys[0] if len(keys) == 1 else "COLLECTION"
+        advice = remedy(self.setting, "sample", example) if self.cause else _IF_NO_MATCH
+        return Reason(self.message(format_names(keys)), advice)
 
 
-def can_miss(own: CollectionSettings) -> bool:
-    """Return whether these settings have a filter that `find_misses` examines."""
-    return bool(own.document_filters or own.mongo_watch_updates_of or own.mongo_include_fields)
+def examined_filters(own: CollectionSettings) -> Collection[str]:
+    """Return the names of the settings that `find_misses` examines."""
+    is_set = {
+        "MONGO_QUERY": own.mongo_query != NO_QUERY,
+        "MONGO_PIPELINE": own.mongo_pipeline != NO_PIPELINE,
+        "MONGO_WATCH_UPDATES_OF": bool(own.mongo_watch_updates_of),
+        ALLOW_LIST: bool(own.mongo_include_fields),
+    }
+    return [name for name in is_set if is_set[name]]
+
+
+def proven_filters(
+    own: CollectionSettings, evidence: QueryEvidence, published: Collection[str]
+) -> frozenset[str]:
+    """Return the filters that have passed an event, given the operations that were published."""
+    has_passed = {
+        # A document that stops matching is published as a delete.
+        "MONGO_QUERY": evidence.has_matched or "read" in published,
+        "MONGO_PIPELINE": not DOCUMENT_OPERATIONS.isdisjoint(published),
+        # Updates of the queried fields pass in any case.
+        "MONGO_WATCH_UPDATES_OF": "update" in published and not own.update_filter.queried,
+    }
+    return frozenset(it for it in examined_filters(own) if has_passed.get(it))
 
 
 def find_misses(
@@ -98,57 +113,34 @@ def _explained(
     sample: Sample,
     query: Query,
     in_document: Callable[[Expectation], Expectation | None] = lambda it: it,
-) -> Iterator[Miss]:
-    """Yield the miss with any cause; nothing if the query's fields are too rare for the sample."""
+) -> Miss:
+    """Return the miss with its cause, if it has one."""
     expected = {it: own for it in expectations(query) if (own := in_document(it))}
     found = {it: sample.matched(it.probes()) for it in islice(expected, _MAX_EXPECTATIONS)}
     unmet = {it: why for it in found if (why := it.why_unmet(found[it]))}
     rest, causes = without_unmet(query, unmet)
     # In `{"status": "failed", "error.code": 5}`, `error` may be absent only because no job failed.
     if not causes or not sample.has(rest):
-        yield miss
-        return
-    elsewhere = _search(sample, [expected[it].probes()["met"] for it in unmet])
-    left = {it: is_met for it, is_met in zip(unmet, elsewhere, strict=True) if not is_met}
-    sure = [it for it in left if left[it] is not None or "present" in found[it]]
-    for known in (sure, left):
-        if causes := without_unmet(query, {it: unmet[it] for it in known})[1]:
-            yield miss._replace(cause=", and ".join(causes), is_mistake=known is sure)
-            return
-
-
-def _search(sample: Sample, queries: Sequence[Query]) -> Sequence[bool | None]:
-    """Return whether each query has a match outside the sample; None if there was no time."""
-    connection, namespace = sample.connection, sample.namespace
-    if connection.estimated_count(namespace) <= WIDE_SAMPLE:
-        return [False] * len(queries)
-    found: list[bool | None] = [None] * len(queries)
-    # MongoDB may also forbid a search without an index.
-    with suppress(OperationFailure, NetworkTimeout), pymongo.timeout(_SEARCH_S):
-        for index, query in enumerate(queries):
-            found[index] = Sample(connection, namespace).has(query)
-    return found
+        return miss
+    paths = sorted({expected[it].path for it in unmet if unmet[it] in causes})
+    return miss._replace(cause=", and ".join(causes), paths=tuple(paths))
 
 
 def _of_query(sample: Sample, query: Query | None) -> Iterator[Miss]:
     if query is not None and not sample.has(query):
-        miss = Miss("MONGO_QUERY matches no sampled document of {}", frozenset({"read"}))
-        yield from _explained(miss, sample, query)
+        miss = Miss("MONGO_QUERY", "MONGO_QUERY matches no sampled document of {}")
+        yield _explained(miss, sample, query)
 
 
 def _of_lists(sample: Sample, own: CollectionSettings) -> Iterator[Miss]:
     watched = own.mongo_watch_updates_of if "update" in own.operations else ()
-    # Updates of the queried fields pass in any case.
-    updates = frozenset(() if own.update_filter.queried else {"update"})
-    lists = {
-        Miss("MONGO_WATCH_UPDATES_OF drops the updates of {}", updates): watched,
-        Miss("MONGO_INCLUDE_FIELDS keeps only the ids of {}"): own.mongo_include_fields,
-    }
-    for miss, paths in lists.items():
-        has_any = {"$or": [{it: {"$exists": True}} for it in paths]}
-        if paths and not sample.has(has_any) and not (is_rare := _search(sample, [has_any])[0]):
+    for setting, effect, paths in (
+        ("MONGO_WATCH_UPDATES_OF", "drops the updates of {}", watched),
+        (ALLOW_LIST, "keeps only the ids of {}", own.mongo_include_fields),
+    ):
+        if paths and not sample.has({"$or": [{it: {"$exists": True}} for it in paths]}):
             cause = "no sampled document has any of the listed fields"
-            yield miss._replace(cause=cause, is_mistake=is_rare is not None)
+            yield Miss(setting, f"{setting} {effect}", cause, tuple(paths))
 
 
 def _of_pipeline(sample: Sample, own: CollectionSettings) -> Iterator[Miss]:
@@ -163,8 +155,8 @@ def _of_pipeline(sample: Sample, own: CollectionSettings) -> Iterator[Miss]:
             events = _as_events(sample, possible)
             if not events.then(*adapted_stages(own.mongo_pipeline)).has({}):
                 what = f"MONGO_PIPELINE filters out every sampled document of {{}} {occasion}"
-                miss = Miss(what, operations | {"read", "insert"})
-                yield from _explained(miss, events, leading_query(own), within_document)
+                miss = Miss("MONGO_PIPELINE", what)
+                yield _explained(miss, events, leading_query(own), within_document)
                 return
 
 

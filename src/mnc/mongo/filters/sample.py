@@ -1,13 +1,16 @@
 """Read a bounded number of a collection's documents. Blocking; everything raises PyMongoError.
 
-A sample is taken from the ends of the collection's natural order, which is that of insertion.
-`$sample` would be more even, but it scans any collection that has fewer than 20 times the requested
-documents. MongoDB evaluates a sample, and returns no values of its fields.
+A sample is usually taken from the ends of the collection's natural order. `$sample` would be more
+even, but it scans any collection that has fewer than 20 times the requested documents. MongoDB
+evaluates a sample, and returns no values of its fields.
+
+The natural order is that of insertion only in a plain collection on a replica set. A clustered
+collection is ordered by `_id`, and a mongos returns the documents of whichever shard answers first.
 """
 
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Any, Final, Self
+from typing import Any, Final, Literal, Self
 
 import pymongo
 
@@ -21,6 +24,22 @@ WIDE_SAMPLE: Final = 1000
 
 _TIMEOUT_S: Final = 5.0
 """Unlike other deadlines, this one doesn't grow: a probe must not burden an overloaded server."""
+
+Layout = Literal["plain", "sharded", "clustered"]
+"""How a collection is stored. "sharded" is any collection behind a mongos that isn't clustered."""
+
+
+def find_layout(connection: MongoConnection, namespace: Namespace) -> Layout | None:
+    """Return a collection's layout, or None if it is empty."""
+    # Unlike `listCollections`, this needs only the privilege `find`.
+    only_record_id = {"showRecordId": True, "projection": {"_id": {"$literal": 0}}}
+    with pymongo.timeout(_TIMEOUT_S):
+        reply = connection.read(namespace, "find", limit=1, singleBatch=True, **only_record_id)
+    for document in reply["cursor"]["firstBatch"]:
+        if not isinstance(document.get("$recordId", 0), int):
+            return "clustered"
+        return "sharded" if connection.is_sharded else "plain"
+    return None
 
 
 @dataclass(frozen=True)
@@ -40,6 +59,21 @@ class Sample:
         half = {"$limit": WIDE_SAMPLE // 2}
         oldest = {"$unionWith": {"coll": namespace.collection, "pipeline": [half]}}
         return cls(connection, namespace, [half, oldest], is_newest_first=True)
+
+    @classmethod
+    def with_ids(
+        cls,
+        connection: MongoConnection,
+        namespace: Namespace,
+        layout: Layout,
+        ids: Sequence[object],
+    ) -> Self:
+        """Return those of some documents that still exist. `ids` must not be empty."""
+        # `$in` would scan a clustered collection from the lowest id to the highest.
+        tests = [{"$eq": it} for it in ids] if layout == "clustered" else [{"$in": ids}]
+        first, *rest = ({"$match": {"_id": it}} for it in tests)
+        more = ({"$unionWith": {"coll": namespace.collection, "pipeline": [it]}} for it in rest)
+        return cls(connection, namespace, [first, *more])
 
     def then(self, *stages: Stage) -> Self:
         """Return what further stages make of the sample."""
