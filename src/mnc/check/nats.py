@@ -4,21 +4,29 @@ NATS doesn't answer a request that the user lacks the permission for, so such a 
 the deadline. Requests are therefore sent concurrently.
 """
 
+import math
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
+from contextlib import AbstractContextManager, suppress
 from dataclasses import replace
 from typing import Any
 
 import trio
 
 from mnc.check import nats_findings as findings
+from mnc.check.deadline import Omissions
 from mnc.check.finding import Check, Finding
 from mnc.check.permissions import Rules, denied_subjects, permission_findings
 from mnc.concurrency.fan_out import for_each
 from mnc.config import OversizePolicy, Retention, Settings
 from mnc.encode.subject import dead_letter_subject, marker_subject
-from mnc.errors import NatsError, NatsRefusedError, NatsUnavailableError, StreamMissingError
+from mnc.errors import (
+    NatsError,
+    NatsRefusedError,
+    NatsUnavailableError,
+    OutcomeUnknownError,
+    StreamMissingError,
+)
 from mnc.formatting import format_names
 from mnc.json_text import from_json, to_json
 from mnc.model import Namespace
@@ -84,6 +92,7 @@ async def check_nats(
     session: NatsSession,
     settings: Settings,
     watched: Sequence[Namespace],
+    omissions: Omissions,
     *,
     timeout_s: float,
     read_records: Callable[[], Awaitable[Mapping[str, StreamRecord]]],
@@ -108,7 +117,7 @@ async def check_nats(
     for namespace in watched:
         by_stream[settings.stream_of(namespace)].append(namespace)
     streams = {
-        name: _StreamChecks(session, settings, name, own, deadline)
+        name: _StreamChecks(session, settings, name, own, deadline, omissions=omissions)
         for name, own in by_stream.items()
     }
     # Read these before sending requests, because unanswered requests may make the session
@@ -118,7 +127,8 @@ async def check_nats(
     async with trio.open_nursery() as nursery:
         for checks in streams.values():
             nursery.start_soon(checks.run)
-        with trio.move_on_at(deadline):
+        cut_off = "whether the settings cut off consumers"
+        with omissions.examining(Check("NATS", "cut off"), cut_off, until=deadline):
             records = await read_records()
     for name, checks in streams.items():
         prefix = f"stream {name}: " if len(streams) > 1 else ""
@@ -175,11 +185,14 @@ class _StreamChecks:
         stream: str,
         watched: Sequence[Namespace],
         deadline: float,
+        *,
+        omissions: Omissions,
     ) -> None:
         self._session = session
         self._settings = settings
         self._stream = stream
         self._deadline = deadline
+        self._omissions = omissions
         self._subjects = settings.subjects_of(stream)
         sections = settings.for_sections
         oversizes = {it.nats_oversize for it in sections if it.nats_stream_name == stream}
@@ -394,7 +407,7 @@ class _StreamChecks:
         denied = self._denied([consumer_list(self._stream)])
         listed: Sequence[ListedConsumer] = ()
         if info.state.consumer_count and denied is not None and not denied:
-            with suppress(NatsError), trio.move_on_after(self._left_s()):
+            with self._examining("consumer filter", f"the consumers of stream {self._stream}"):
                 listed, _ = await ConsumerLister(
                     StreamApi(self._session, stream=self._stream)
                 ).all()
@@ -407,7 +420,7 @@ class _StreamChecks:
         check, subject = Check("NATS", "cut off"), consumer_list(stream)
         api = StreamApi(self._session, stream=stream, timeout_s=self._left_s())
         if (denied := self._denied([subject])) is not None and not denied:
-            with suppress(NatsError), trio.move_on_after(self._left_s()):
+            with self._examining(check.name, f"the consumers of stream {stream}"):
                 try:
                     listed, _ = await ConsumerLister(api).all()
                 except StreamMissingError:
@@ -453,7 +466,7 @@ class _StreamChecks:
         }
         found += findings.retention_differences(differences, denied)
         api = StreamApi(self._session, stream=self._stream, timeout_s=self._left_s())
-        with suppress(NatsError):  # the findings on positions and permissions report the cause
+        with self._examining("usage", f"the usage of stream {self._stream}", within_s=math.inf):
             oldest_at_s = await oldest_event_at_s(MessageLookup(api, is_optional=True), info)
             age_s = None if oldest_at_s is None else max(info.broker_time_s - oldest_at_s, 0)
             reading = Reading(events=info, payloads=payloads, oldest_event_age_s=age_s, quota=quota)
@@ -585,6 +598,7 @@ class _StreamChecks:
             )
             raise_error(parse_reply(answer.data), stream=self._stream)
         except NatsError as error:
+            self._note_if_unanswered("a test of the server's storage", error)
             return error
         return None
 
@@ -679,6 +693,7 @@ class _StreamChecks:
                     raise_error(reply, stream=self._stream)
             except NatsError as error:
                 answers[number] = error
+                self._note_if_unanswered(subject, error)
 
         await for_each(range(len(questions)), ask)
         return [answers[number] for number in range(len(questions))]
@@ -693,6 +708,16 @@ class _StreamChecks:
             return bool(from_json(answer.data)["server"]["id"] == self._session.server_id)
         except (KeyError, NatsError, TypeError, ValueError):
             return True  # an error answer, which names no server
+
+    def _note_if_unanswered(self, request: str, error: NatsError) -> None:
+        if isinstance(error, OutcomeUnknownError):
+            self._omissions.add(Check("NATS", "requests"), f"the answer to {request}")
+
+    def _examining(
+        self, check: str, what: str, *, within_s: float | None = None
+    ) -> AbstractContextManager[None]:
+        until = trio.current_time() + (within_s or self._left_s())
+        return self._omissions.examining(Check("NATS", check), what, until=until)
 
     def _left_s(self) -> float:
         return max(self._deadline - trio.current_time(), _ANSWER_MIN_S)

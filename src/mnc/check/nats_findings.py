@@ -142,7 +142,9 @@ def subjects(
     check = Check("NATS", "subjects")
     shown = ", ".join(subjects)
     if overlapping is None:
-        return check.unknown("this user lacks the permission to look for overlapping streams")
+        return check.unknown(
+            "this user lacks the permission to look for overlapping streams, or no answer came"
+        )
     if overlapping:
         return check.problem(
             f"{shown} overlap with those of stream {', '.join(sorted(overlapping))}",

@@ -24,7 +24,7 @@ def check(timeout_s: float, *, as_json: bool) -> int:
 
     Changes nothing on either server. On a terminal, the output is a table. Piped, each finding is a
     line of tab-separated fields: the level (ok, unknown, warning or problem), the area, the check,
-    the result and any remedy.
+    the result and any remedy. What the command had no time to examine has the level unknown.
 
     The exit code is 1 if a problem keeps `mnc serve` from working, and 2 if a setting is wrong.
     HTTP_PORT isn't tested, because a running instance may be using it.
