@@ -35,7 +35,7 @@ func (a *attempts) start(c *call) {
 		a.mu.Lock()
 		defer a.mu.Unlock()
 		if err := a.run(c); err != nil {
-			a.window.mode = windowDraining
+			a.window.drain()
 			a.guard(err)
 		}
 		a.scheduler.end(c)
@@ -185,7 +185,7 @@ func (a *attempts) settle(e *entry, change Change, failure error) {
 		a.fail(workLost(fmt.Sprintf("message %d expires before its next attempt", e.seq)))
 	}
 	if !a.window.isPinned {
-		a.window.mode = windowDraining // any replica may make the next attempt
+		a.window.drain() // any replica may make the next attempt
 	}
 }
 
@@ -205,7 +205,7 @@ func (a *attempts) shouldLeave(e *entry) bool {
 
 // rest leaves the changes to the standbys. delay is the failed change's backoff.
 func (a *attempts) rest(delay time.Duration) {
-	a.window.mode = windowDraining
+	a.window.drain()
 	if a.standbys.haveTurn() {
 		return
 	}
@@ -237,7 +237,8 @@ func (a *attempts) giveUp(e *entry, change Change, err error) {
 		giveUpError = errorType(err)
 	}
 	a.report.endWith(e.seq, giveUpError)
-	e.retryAt, a.window.mode = time.Now().Add(a.policy.backoff(e.attempts())), windowDraining
+	e.retryAt = time.Now().Add(a.policy.backoff(e.attempts()))
+	a.window.drain()
 	a.fail(err)
 }
 

@@ -147,7 +147,7 @@ func (p *partition) step(ctx context.Context, s *sender) (err error) {
 	}
 	if p.isStopping() {
 		p.schedule() // returning the last pull's message would count as an attempt
-		p.window.mode = windowDraining
+		p.window.drain()
 	}
 	switch {
 	case p.window.mode == windowDraining && !p.window.isEmpty():
@@ -214,8 +214,7 @@ func (p *partition) pull(ctx context.Context, s *sender) (err error) {
 	}
 	switch code, text := status.Get("Status"), status.Get("Description"); {
 	case code == "423" || (code == "400" && w.pin != ""):
-		w.pin = ""
-		w.interrupt() // the consumer may have a new leader
+		w.losePin()
 	case status != nil && code != "408" && !strings.Contains(text, "Exceeds MaxBytes") && !strings.Contains(text, "Completed"):
 		return cmp.Or(unavailable(text), errNoConsumer)
 	case isFull && code == "409":
@@ -265,7 +264,7 @@ func (p *partition) receive(e *entry) {
 	w := p.window
 	switch {
 	case !p.group.partitions.fit(e.message):
-		w.mode = windowDraining
+		w.drain()
 		p.fail(p.group.subjectsChanged())
 		return
 	case e.collection == "":
@@ -280,7 +279,7 @@ func (p *partition) receive(e *entry) {
 	p.attempts.skipIfListed(e)
 	w.receive(e)
 	if p.standbys.haveTurn() && w.isPinned { // a late delivery must not end the rest
-		w.mode = windowDraining
+		w.drain()
 	}
 	if !p.standbys.isPulling {
 		p.pullAlarm.ring()

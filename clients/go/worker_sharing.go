@@ -38,7 +38,7 @@ func (s *sharing) balance(ctx context.Context, a *api, p *partition) error {
 	}
 	stillWaiting, err := busiest.standbys.count(ctx, a)
 	if others := max(stillWaiting, waitingHere); err == nil && s.isSurplus(p, others) {
-		p.window.pin, p.window.mode = "", windowDraining
+		p.window.leave()
 		// JetStream pins any replica, so each of the others may have to pass it on.
 		p.standbys.giveTurn(time.Duration(others) * minRest)
 	}

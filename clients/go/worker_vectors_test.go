@@ -121,7 +121,7 @@ func (r *workerCore) step(name string, argument []byte) any {
 			w.remove(w.bySeq[seq])
 		}
 	case "drain":
-		w.mode = windowDraining
+		w.drain()
 	case "reclaim":
 		return w.reclaim(r.now)
 	case "hand_over":

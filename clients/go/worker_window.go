@@ -65,7 +65,7 @@ type window struct {
 	entries   []*entry // in stream order once the window is complete
 	bySeq     map[int64]*entry
 	sizeBytes int
-	mode      windowMode
+	mode      windowMode // only this file changes it; docs/worker-design.md lists the transitions
 	// Spares a healthy worker the search for failed changes.
 	mayHaveFailures bool
 
@@ -91,6 +91,21 @@ func newWindow(ackWait time.Duration, isKeyed bool) *window {
 }
 
 func (w *window) isEmpty() bool { return len(w.entries) == 0 }
+
+// drain starts no more calls, so that the messages can go back to JetStream.
+func (w *window) drain() { w.mode = windowDraining }
+
+// leave drains, and lets the pin lapse, so that another replica gets the partition.
+func (w *window) leave() {
+	w.pin = ""
+	w.drain()
+}
+
+// losePin notes that the consumer has rejected the pin, and may therefore have a new leader.
+func (w *window) losePin() {
+	w.pin = ""
+	w.interrupt()
+}
 
 func (w *window) receive(e *entry) {
 	held := w.bySeq[e.seq]

@@ -107,7 +107,7 @@ class Core {
   }
 
   drain() {
-    this.window.mode = "draining";
+    this.window.drain();
   }
 
   reclaim() {

@@ -131,7 +131,7 @@ class Core:
             self.window.remove(self.window.entries[seq])
 
     def _drain(self) -> None:
-        self.window.mode = "draining"
+        self.window.drain()
 
     def _reclaim(self) -> bool:
         return self.window.reclaim(self._now_s)

@@ -76,7 +76,7 @@ export class Attempts {
       const thrown = await attempt;
       if (thrown) await this.#settle(entry, thrown);
     } catch (error) {
-      this.#window.mode = "draining";
+      this.#window.drain();
       throw error;
     } finally {
       this.running.delete(call);
@@ -210,7 +210,7 @@ export class Attempts {
     if (ageMs >= this.#group.streamState.maxAgeMs) {
       this.#replica.fail(workLost(`message ${entry.seq} expires before its next attempt`));
     }
-    if (!window.isPinned) window.mode = "draining"; // any replica may make the next attempt
+    if (!window.isPinned) window.drain(); // any replica may make the next attempt
   }
 
   /**
@@ -235,7 +235,7 @@ export class Attempts {
 
   /** @param {number} delayMs */
   #rest(delayMs) {
-    this.#window.mode = "draining";
+    this.#window.drain();
     if (this.standbys.haveTurn) return;
     const restMs = delayMs + this.#policy.restMs(now());
     this.standbys.giveTurn(restMs);
@@ -260,7 +260,7 @@ export class Attempts {
     const thrown = onGiveUp ? await thrownBy(() => onGiveUp(change, fatal.error)) : fatal;
     if (thrown) {
       entry.retryAtMs = now() + this.#policy.backoffMs(entry.attempts);
-      window.mode = "draining";
+      window.drain();
       this.#replica.report.endWith(entry.seq, onGiveUp ? errorType(thrown.error) : "");
       this.#replica.fail(thrown.error);
     } else {

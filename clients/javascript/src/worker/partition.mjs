@@ -78,7 +78,7 @@ export class Partition {
       try {
         this.#receive(new Message(reply));
       } catch (error) {
-        this.window.mode = "draining";
+        this.window.drain();
         replica.fail(error);
       }
     });
@@ -113,7 +113,7 @@ export class Partition {
         () => this.#isFinished(),
       );
     } finally {
-      this.window.mode = "draining";
+      this.window.drain();
       listeners.delete(onStatus);
       this.#inbox.close();
       ending.abort();
@@ -163,7 +163,7 @@ export class Partition {
     if (this.#needsSync()) await this.#sync();
     if (this.#replica.stopping.aborted) {
       this.#replica.schedule(); // returning the last pull's message would count as an attempt
-      window.mode = "draining";
+      window.drain();
     }
     if (window.mode === "draining" && window.size) await this.#drain();
     else if (this.#wantsMessages()) await this.#pull();
@@ -214,8 +214,7 @@ export class Partition {
     if (!status) return;
     const { code, description } = status;
     if (code === 423 || (code === 400 && window.pin)) {
-      window.pin = "";
-      window.interrupt(); // the consumer may have a new leader
+      window.losePin();
     } else if (code !== 408 && !/Exceeds MaxBytes|Completed/.test(description)) {
       throw new UnavailableError(description || "the consumer doesn't answer");
     }
@@ -233,7 +232,7 @@ export class Partition {
     this.attempts.skipIfListed(entry);
     window.receive(entry);
     if (!this.#standbys.ownPulls) this.#pullAlarm.set(); // a late delivery
-    if (window.isPinned && this.#standbys.haveTurn) window.mode = "draining";
+    if (window.isPinned && this.#standbys.haveTurn) window.drain();
     if (entry.state === "done") this.#ackAlarm.set();
     this.#replica.scheduleSoon();
   }

@@ -41,8 +41,7 @@ export class Sharing {
     if (!this.#isSurplus(partition, busiest.state.waitingPulls)) return;
     const others = Math.max(await busiest.attempts.standbys.count(api), state.waitingPulls);
     if (!this.#isSurplus(partition, others)) return;
-    window.pin = "";
-    window.mode = "draining";
+    window.leave();
     // JetStream pins any replica, so each of the others may have to pass it on.
     attempts.standbys.giveTurn(others * MIN_REST_MS);
   }

@@ -64,7 +64,7 @@ export class Window {
   /** Spares a healthy worker the search for failed changes. */
   mayHaveFailures = false;
   /** @type {"collecting" | "complete" | "draining" | "reclaiming"} */
-  mode = "collecting";
+  #mode = "collecting";
   /** Whether the consumer may deliver several messages at once, to its pinned replica. */
   isPinned = false;
   /** The id for the next pull. */
@@ -113,6 +113,28 @@ export class Window {
 
   // --- ownership ---------------------------------------------------------------------------------
 
+  /** Only this class changes the mode. docs/worker-design.md lists the transitions. */
+  get mode() {
+    return this.#mode;
+  }
+
+  /** Start no more calls, so that the messages can go back to JetStream. */
+  drain() {
+    this.#mode = "draining";
+  }
+
+  /** Drain, and let the pin lapse, so that another replica gets the partition. */
+  leave() {
+    this.pin = "";
+    this.drain();
+  }
+
+  /** Note that the consumer has rejected the pin, and may therefore have a new leader. */
+  losePin() {
+    this.pin = "";
+    this.interrupt();
+  }
+
   /** @param {Entry} entry */
   receive(entry) {
     const { message, seq } = entry;
@@ -127,10 +149,10 @@ export class Window {
       this.#leasedUntilMs = Infinity;
       this.#highestSeq = this.#redeliveriesDue = 0;
       // Without a pin, a new message is only delivered after all others were acknowledged.
-      const isOnly = !this.isPinned || (isNext && this.mode === "complete");
-      this.mode = isOnly && !entry.earlierDeliveries ? "complete" : "collecting";
-    } else if (this.mode !== "reclaiming" && (!isNext || (isOlder && this.mode === "complete"))) {
-      this.mode = "draining";
+      const isOnly = !this.isPinned || (isNext && this.#mode === "complete");
+      this.#mode = isOnly && !entry.earlierDeliveries ? "complete" : "collecting";
+    } else if (this.#mode !== "reclaiming" && (!isNext || (isOlder && this.#mode === "complete"))) {
+      this.#mode = "draining";
       this.#isInterrupted = true;
     }
     this.#leasedUntilMs = Math.min(this.#leasedUntilMs, this.#leaseOf(consumerSeq));
@@ -167,7 +189,7 @@ export class Window {
    */
   lacksDeliveries({ state, missing }) {
     const isBehind = state.consumerSeq !== this.consumerSeq;
-    if (this.mode === "complete" && this.isPinned) return isBehind || missing > 0;
+    if (this.#mode === "complete" && this.isPinned) return isBehind || missing > 0;
     return isBehind && this.size > 0;
   }
 
@@ -197,10 +219,10 @@ export class Window {
     }
     if (isOverdue && this.isPinned) this.#drainWithoutClaim();
     let recalled = this.#testClaim(state);
-    if (this.mode === "reclaiming") recalled = this.#continueReclaiming(reading);
-    else if (this.#hasGap || (this.mode === "complete" && missing > 0)) this.mode = "draining";
-    else if (this.mode === "collecting") this.#continueCollecting(reading);
-    if (this.mode === "complete" && this.isPinned) {
+    if (this.#mode === "reclaiming") recalled = this.#continueReclaiming(reading);
+    else if (this.#hasGap || (this.#mode === "complete" && missing > 0)) this.#mode = "draining";
+    else if (this.#mode === "collecting") this.#continueCollecting(reading);
+    if (this.#mode === "complete" && this.isPinned) {
       const { consumerSeq, pin } = this;
       this.#claim = { consumerSeq, seq: state.deliveredSeq, pin, reportedAtMs };
     }
@@ -216,12 +238,12 @@ export class Window {
     if (missing > 0) return;
     const hasTooFew = redelivered.length > 0 && redelivered.length < this.#redeliveriesDue;
     const isMiscounted = hasTooFew || redelivered.some((it) => it.seq <= state.acknowledgedSeq);
-    if (missing < 0 || (isMiscounted && this.isPinned)) this.mode = "draining";
+    if (missing < 0 || (isMiscounted && this.isPinned)) this.#mode = "draining";
     else this.#complete();
   }
 
   #complete() {
-    this.mode = "complete";
+    this.#mode = "complete";
     this.#hasGap = false;
     this.entries = new Map([...this.entries].sort(([a], [b]) => a - b));
     this.#skipHandled();
@@ -260,7 +282,7 @@ export class Window {
   /** @param {number} nowMs */
   mayStart(nowMs) {
     const hasStalled = this.isPinned && nowMs >= this.#pinnedUntilMs;
-    return this.mode === "complete" && this.isLeased(nowMs) && !hasStalled;
+    return this.#mode === "complete" && this.isLeased(nowMs) && !hasStalled;
   }
 
   /** @param {Entry} entry */
@@ -282,7 +304,7 @@ export class Window {
     const entries = this.list();
     this.entries.clear();
     this.sizeBytes = 0;
-    this.mode = "collecting";
+    this.#mode = "collecting";
     this.#claim = null;
     return entries;
   }
@@ -295,7 +317,7 @@ export class Window {
   }
 
   #drainWithoutClaim() {
-    this.mode = "draining";
+    this.#mode = "draining";
     this.#claim = null;
   }
 
@@ -338,9 +360,9 @@ export class Window {
    */
   reclaim(nowMs) {
     if (this.#claim && this.isLeased(nowMs) && !this.nextAcknowledgements(nowMs).length) {
-      this.mode = "reclaiming";
+      this.#mode = "reclaiming";
     }
-    return this.mode === "reclaiming";
+    return this.#mode === "reclaiming";
   }
 
   /**
@@ -414,7 +436,7 @@ export class Window {
    */
   nextAcknowledgements(nowMs) {
     // While the messages are counted, an acknowledgement in flight would falsify the count.
-    const isCounting = this.mode === "collecting" || this.mode === "reclaiming";
+    const isCounting = this.#mode === "collecting" || this.#mode === "reclaiming";
     if (isCounting || !this.isLeased(nowMs)) return [];
     const entries = this.list();
     const end = entries.findLastIndex((it) => it.state === "done") + 1;
