@@ -29,7 +29,7 @@ type sharing struct {
 func (s *sharing) balance(ctx context.Context, a *api, p *partition) error {
 	// A replica that has left a partition doesn't show there for a while.
 	busiest := slices.MaxFunc(s.partitions, func(a, b *partition) int { return a.state.waitingPulls - b.state.waitingPulls })
-	if p.window.pin == "" {
+	if !p.window.hasPartition() {
 		return s.askIfShort(ctx, a, p, busiest.state.waitingPulls)
 	}
 	waitingHere := p.state.waitingPulls - p.standbys.ownPulls()
@@ -54,11 +54,11 @@ func (s *sharing) share(others int, round func(float64) float64) int {
 }
 
 func (s *sharing) isSurplus(p *partition, others int) bool {
-	held := filtered(s.partitions, func(p *partition) bool { return p.window.pin != "" && p.window.mode == windowComplete })
+	held := filtered(s.partitions, func(p *partition) bool { return p.window.hasPartition() && p.window.mode == windowComplete })
 	if !slices.Contains(held, p) || p.attempts.mayHang() {
 		return false
 	}
-	if p.state.config.Metadata[wantedNote] == p.window.pin {
+	if p.window.pin != "" && p.state.config.Metadata[wantedNote] == p.window.pin {
 		return len(held) > max(s.share(others, math.Floor), 1)
 	}
 	isQuick := func(p *partition) bool { return !p.attempts.hasSlowCall() }
@@ -68,8 +68,8 @@ func (s *sharing) isSurplus(p *partition, others int) bool {
 
 func (s *sharing) askIfShort(ctx context.Context, a *api, p *partition, others int) (err error) {
 	isSettled := !slices.ContainsFunc(s.used(), func(p *partition) bool { return p.state.pin == "" })
-	pins := len(filtered(s.windows, func(w *window) bool { return w.pin != "" }))
-	if others == 0 || !isSettled || pins >= s.share(others, math.Floor) {
+	held := len(filtered(s.windows, (*window).hasPartition))
+	if others == 0 || !isSettled || held >= s.share(others, math.Floor) {
 		s.shortSince = time.Time{}
 		return nil
 	}

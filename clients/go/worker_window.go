@@ -92,6 +92,12 @@ func newWindow(ackWait time.Duration, isKeyed bool) *window {
 
 func (w *window) isEmpty() bool { return len(w.entries) == 0 }
 
+// hasPartition says whether this replica has the pin, or still works on a window whose pin has lapsed.
+// Only a delivery brings a new pin, and none comes if the window holds the whole backlog.
+func (w *window) hasPartition() bool {
+	return w.pin != "" || (w.isPinned && !w.isEmpty() && w.mode == windowComplete)
+}
+
 // drain starts no more calls, so that the messages can go back to JetStream.
 func (w *window) drain() { w.mode = windowDraining }
 

@@ -18,6 +18,8 @@ from tests.support.servers import OLD_SERVERS
 from tests.support.soak import variants
 from tests.support.waiting import wait_until
 
+from mnc.nats.read.durable_consumers import ListedConsumer
+
 __all__ = [
     "serve",
     "start_stream",
@@ -203,6 +205,30 @@ def test_a_new_replica_gets_its_share_of_the_partitions(start_stream, serve):
         return len({it["pid"] for it in service.steps("handled")[-20:]}) == 2
 
     services.wait(is_shared, "both replicas at work")
+
+
+def test_a_new_replica_gets_its_share_of_an_import_after_the_pins_have_lapsed(start_stream, serve):
+    """The first process pauses with the whole import in its windows, so no delivery pins it."""
+    stream = start_stream(NATS_SUBJECT=_PARTITIONED)
+    stream.insert(range(600), takesMs=1000)
+    services = serve(stream.nats, concurrency=2, ackWaitMs=120_000)
+
+    def consumers(service):
+        return [ListedConsumer.of(service.info(stream, it)) for it in ("", "-1", "-2", "-3")]
+
+    def signal_all(number):
+        for process in (it for each in services for it in each.replicas.values()):
+            process.send_signal(number)
+
+    services.reach("handled")
+    services.wait(
+        lambda it: all(c.unacknowledged == c.backlog for c in consumers(it)), "the import"
+    )
+    signal_all(signal.SIGSTOP)
+    services.wait(lambda it: not any(c.pin for c in consumers(it)), "the end of the pins")
+    signal_all(signal.SIGCONT)
+    added = {it.pid for it in services.add_replicas()}
+    services.wait(lambda it: added & {step["pid"] for step in it.steps("handled")}, "a share")
 
 
 @pytest.mark.parametrize("options", _ALL)

@@ -37,7 +37,7 @@ export class Sharing {
     const busiest = this.#replica.partitions.reduce((most, it) =>
       it.state.waitingPulls > most.state.waitingPulls ? it : most,
     );
-    if (!window.pin) return this.#askIfShort(partition, busiest.state.waitingPulls);
+    if (!window.hasPartition) return this.#askIfShort(partition, busiest.state.waitingPulls);
     if (!this.#isSurplus(partition, busiest.state.waitingPulls)) return;
     const others = Math.max(await busiest.attempts.standbys.count(api), state.waitingPulls);
     if (!this.#isSurplus(partition, others)) return;
@@ -57,7 +57,7 @@ export class Sharing {
    */
   #isSurplus(partition, others) {
     const [{ partitions }, { attempts, state, window }] = [this.#replica, partition];
-    const held = partitions.filter((it) => it.window.pin && it.window.mode === "complete");
+    const held = partitions.filter((it) => it.window.hasPartition && it.window.mode === "complete");
     if (!held.includes(partition) || !state.waitingPulls || attempts.mayHang()) return false;
     if (state.metadata[WANTED_NOTE] === window.pin) {
       return held.length > Math.max(Math.floor(this.#share(others)), 1);
@@ -74,8 +74,8 @@ export class Sharing {
   async #askIfShort({ state, attempts, consumer, api }, others) {
     const { partitions, group } = this.#replica;
     const isSettled = partitions.every((it) => it.state.pin || !it.state.consumerSeq);
-    const pins = partitions.filter((it) => it.window.pin).length;
-    if (!(others && isSettled && pins < Math.floor(this.#share(others)))) {
+    const held = partitions.filter((it) => it.window.hasPartition).length;
+    if (!(others && isSettled && held < Math.floor(this.#share(others)))) {
       this.#asksAtMs = Infinity;
       return;
     }

@@ -118,6 +118,15 @@ export class Window {
     return this.#mode;
   }
 
+  /**
+   * Whether this replica has the pin, or still works on a window whose pin has lapsed.
+   *
+   * Only a delivery brings a new pin, and none comes if the window holds the whole backlog.
+   */
+  get hasPartition() {
+    return !!this.pin || (this.isPinned && this.size > 0 && this.#mode === "complete");
+  }
+
   /** Start no more calls, so that the messages can go back to JetStream. */
   drain() {
     this.#mode = "draining";
