@@ -56,12 +56,13 @@ type policy struct {
 	maxAttempts int
 
 	maxRepeats                   int64   // how many calls may run at once for changes that have failed
+	retriesAhead                 int     // how many retries go before new changes: one more for each that succeeds in a row
 	streak                       *streak // nil after a success
 	hasSucceeded, retriesBatches bool
 }
 
 func newPolicy(retryDelay time.Duration, maxAttempts int) *policy {
-	return &policy{retryDelay: retryDelay, maxAttempts: cmp.Or(maxAttempts, math.MaxInt), maxRepeats: 1}
+	return &policy{retryDelay: retryDelay, maxAttempts: cmp.Or(maxAttempts, math.MaxInt), maxRepeats: 1, retriesAhead: 1}
 }
 
 func (p *policy) backoff(failures int) time.Duration {
@@ -79,6 +80,9 @@ func (p *policy) pause(failures int) time.Duration {
 func (p *policy) succeed(c *call, windows []*window) {
 	p.streak, p.hasSucceeded = nil, true
 	p.maxRepeats++
+	if c.role == roleRetry {
+		p.retriesAhead++
+	}
 	for _, e := range c.batch {
 		e.state = entryDone
 	}
@@ -102,6 +106,7 @@ func (p *policy) joinBatches(windows []*window, maxFailures int) {
 // fail counts a failure. For a single change, ask mayBeBroken and givesUp next.
 func (p *policy) fail(c *call, now time.Time) {
 	p.streak = cmp.Or(p.streak, &streak{beganAt: c.beganAt, pausedAt: never})
+	p.retriesAhead = 1
 	s, e := p.streak, c.batch[0]
 	if s.calls++; s.calls == failuresToPace {
 		p.maxRepeats, s.pausedAt = 1, now

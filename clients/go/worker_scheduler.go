@@ -1,8 +1,10 @@
 // Chooses the next calls of the handler, within one replica's concurrency. No I/O.
 //
 // Changes that haven't failed alone go first, the oldest first. Retries get one call ahead of them, so
-// that they don't starve, and at most half of the concurrency, so that slow failures leave room for
-// the next new change. Without a pin, JetStream times the retries, so each delivery starts at once.
+// that they don't starve, and one more for each retry that succeeds, so that the oldest changes catch
+// up after an outage. Otherwise they get at most half of the concurrency, so that slow failures leave
+// room for the next new change. Without a pin, JetStream times the retries, so each delivery starts at
+// once.
 
 package mnc
 
@@ -78,7 +80,7 @@ func (s *scheduler) choose(windows []*window, now time.Time, begin beginFunc) {
 	for _, w := range windows {
 		failed = append(failed, w.failedHeads()...)
 	}
-	if !s.repeat(windows, failed, 1, now, begin) {
+	if !s.repeat(windows, failed, s.policy.retriesAhead, now, begin) {
 		return
 	}
 	// Under a rate limit, new changes wait to share a call with a batch that is retried.

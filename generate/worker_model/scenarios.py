@@ -50,6 +50,11 @@ def _outage(world: World) -> None:
     world.fail_if(lambda it: it.began_at_s < 7)
 
 
+def _short_outage_before_a_backlog(world: World) -> None:
+    world.publish(range(50))
+    world.fail_if(lambda it: it.began_at_s < 1 or (it.seqs == [7] and it.number == 2))
+
+
 def _bad_changes_before_a_good_one(world: World) -> None:
     def handler(attempt: Attempt) -> None:
         if attempt.seqs[0] <= 5 and attempt.number <= 6:
@@ -139,6 +144,7 @@ def _random_faults(world: World) -> None:
 _SCENARIOS: Final[Sequence[tuple[Callable[[World], None], Settings, int]]] = (
     (_outage, _CONCURRENT._replace(max_attempts=3), 1),
     (_outage, _BATCHES, 2),
+    (_short_outage_before_a_backlog, _CONCURRENT._replace(window=16), 1),
     (_bad_changes_before_a_good_one, _CONCURRENT._replace(retry_delay_s=0.125), 1),
     (_failure_and_then_a_bad_change, _BATCHES._replace(concurrency=1, max_attempts=2), 1),
     (_rate_limit, _BATCHES, 1),

@@ -92,3 +92,14 @@ def test_a_change_of_the_leader_shortens_no_backoff():
         world.owner.disconnect(0.5)
     assert len({it.replica for it in world.attempts if it.seqs == [2]}) == 2
     _assert_attempts_mean_time(world)
+
+
+def test_the_oldest_changes_go_first_after_an_outage():
+    """The outage fails the whole window once, and those retries must not wait for the backlog."""
+    world = World(Settings(window=200, concurrency=16))
+    world.fail_if(lambda it: 0.5 <= it.began_at_s < 3)
+    world.publish(range(1200))
+    world.finish()
+    failed, handled = {*world.seqs("failed")}, world.seqs("handled")
+    assert len(failed) > 150
+    assert max(map(handled.index, failed)) < 2 * max(failed)

@@ -63,6 +63,8 @@ const lowest = (entries, valueOf) => entries.reduce((a, b) => (valueOf(b) < valu
 export class Policy {
   /** How many calls may run at once for changes that have failed. */
   maxRepeats = 1;
+  /** How many retries go before new changes: one more for each that succeeds in a row. */
+  retriesAhead = 1;
   /** @type {Streak | null} */
   #streak = null;
   #hasSucceeded = false;
@@ -104,6 +106,7 @@ export class Policy {
     this.#streak = null;
     this.#hasSucceeded = true;
     this.maxRepeats++;
+    if (role === "retry") this.retriesAhead++;
     for (const entry of batch) entry.state = "done";
     if (first.isRetriedWhole || (role === "retry" && first.maxBatch > 1)) {
       this.#joinBatches(windows, first.failures + FAILURES_BY_CHANCE);
@@ -131,6 +134,7 @@ export class Policy {
    */
   fail({ window, batch, beganAtMs, role }, nowMs) {
     const streak = (this.#streak ??= new Streak(beganAtMs));
+    this.retriesAhead = 1;
     if (++streak.calls === FAILURES_TO_PACE) {
       this.maxRepeats = 1;
       streak.pausedAtMs = nowMs;

@@ -1,8 +1,10 @@
 // Chooses the next calls of the handler, within one replica's concurrency. Pure.
 //
 // Changes that haven't failed alone go first, the oldest first. Retries get one call ahead of them, so
-// that they don't starve, and at most half of the concurrency, so that slow failures leave room for
-// the next new change. Without a pin, JetStream times the retries, so each delivery starts at once.
+// that they don't starve, and one more for each retry that succeeds, so that the oldest changes catch
+// up after an outage. Otherwise they get at most half of the concurrency, so that slow failures leave
+// room for the next new change. Without a pin, JetStream times the retries, so each delivery starts at
+// once.
 
 /** @import { Entry } from "./entry.mjs" */
 /** @import { Call, Policy } from "./policy.mjs" */
@@ -100,7 +102,7 @@ export class Scheduler {
    */
   *#batches(windows, nowMs) {
     const failed = windows.flatMap((it) => it.failedHeads());
-    yield* this.#repeats(windows, failed, 1, nowMs);
+    yield* this.#repeats(windows, failed, this.#policy.retriesAhead, nowMs);
     // Under a rate limit, new changes wait to share a call with a batch that is retried.
     if (!(this.#policy.isPacing && failed.some((it) => it.isRetriedWhole))) {
       yield* this.#firstAttempts(windows, nowMs);
