@@ -3,18 +3,19 @@
     python -m bench.workers [--seconds 5] [--client COMMIT] [--only PART]
 
 The part `throughput` measures concurrency, batches and partitions, and `outbox` adds replicas to an
-ordered outbox. `defaults` compares a worker without options with the client of 0.1.0, and `bad-day`
-runs `bench.bad_day`.
+ordered outbox. `defaults` compares a worker without options with the client of 0.1.0, `failing`
+measures what one failing document costs the healthy changes, and `bad-day` runs `bench.bad_day`.
 """
 
 from __future__ import annotations
 
 import asyncio
+import logging
 import secrets
 import sys
 import time
 import tracemalloc
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import aclosing, contextmanager
 from functools import partial
 from statistics import median
@@ -38,11 +39,14 @@ _HANDLER_S, _CONCURRENCY, _BATCH = 0.05, 64, 500
 _MIN_SHARE_OF_IDEAL = 0.8
 _MAX_CPU_RATIO = 3
 _ROUNDS = 3
-_PARTS = ("throughput", "outbox", "defaults", "bad-day")
+_PARTS = ("throughput", "outbox", "defaults", "failing", "bad-day")
 _SERIAL_RELEASE, _SERIAL_COMMIT = "0.1.0", "1aaff7ff"
 """The last release without concurrency and batches, which must not slow down other workers."""
 _COMPARISON_ROUNDS, _COMPARISON_S = 20, 0.5
 """Many short rounds, so that other load on the machine affects both clients alike."""
+_LARGEST_WINDOW, _FAILING_ROUNDS, _MAX_FAILING_RATIO = 10_000, 9, 1.1
+_WARM_UP = 2000
+"""The window fills while this many changes are handled."""
 
 
 class _Result(NamedTuple):
@@ -51,17 +55,17 @@ class _Result(NamedTuple):
 
 
 class _Meter:
-    """Counts from the end of the first call, so that the setup isn't included."""
+    """Counts from the end of the first call after `warm_up` changes, to leave out the setup."""
 
-    def __init__(self, seconds: float) -> None:
-        self._seconds, self._count = seconds, 0
+    def __init__(self, seconds: float, warm_up: int = 0) -> None:
+        self._seconds, self._warm_up, self._count = seconds, warm_up, 0
         self._first = self._last = (0, 0.0, 0.0)
 
     def add(self, count: int) -> bool:
         """Return whether the measurement is complete."""
         self._count += count
         self._last = self._count, time.perf_counter(), time.process_time()
-        self._first = self._first if self._first[0] else self._last
+        self._first = self._first if self._first[0] > self._warm_up else self._last
         return self._count >= _DOCUMENTS or self._last[1] > self._first[1] + self._seconds
 
     def result(self) -> _Result:
@@ -84,6 +88,8 @@ def main(*, seconds: float, commit: str | None, only: tuple[str, ...]) -> None:
         meets_targets &= measure_outbox(path, seconds)
     if "defaults" in parts:
         _compare_defaults(import_client(path), commit or "working tree", seconds)
+    if "failing" in parts:
+        meets_targets &= _measure_failing_document(import_client(path), seconds)
     if "bad-day" in parts:
         meets_targets &= run_bad_day(path)
     sys.exit(not meets_targets)
@@ -144,6 +150,30 @@ def _compare_defaults(client: ModuleType, name: str, seconds: float) -> None:
     )
 
 
+def _measure_failing_document(client: ModuleType, seconds: float) -> bool:
+    """Print the healthy changes' CPU beside a failing one, and return whether the target is met."""
+    healthy: list[_Result] = []
+    failing: list[_Result] = []
+    turns = [(False, healthy), (True, failing)]
+    logging.getLogger("mnc_client").setLevel(logging.ERROR)  # each attempt logs a traceback
+    with _backlog("{id}") as source:
+        for _ in range(_FAILING_ROUNDS):
+            for first_fails, results in turns:
+                run = _fill_window(client, *source, min(seconds, 2), first_fails=first_fails)
+                results.append(asyncio.run(run))
+            turns.reverse()
+    formats = {"changes a second": "{:,.0f}", "µs of CPU each": "{:,.0f}"}
+    columns = {"all succeed": healthy, "one fails": failing}
+    print_medians(f"a window of {_LARGEST_WINDOW:,}", formats, columns)
+    ratios = [bad.cpu_us / good.cpu_us for bad, good in zip(failing, healthy, strict=True)]
+    print(
+        f"one failing document: {median(ratios):.2f} times the CPU "
+        f"(rounds: {min(ratios):.2f} to {max(ratios):.2f}; target: {_MAX_FAILING_RATIO})\n",
+        flush=True,
+    )
+    return median(ratios) <= _MAX_FAILING_RATIO
+
+
 @contextmanager
 def _backlog(last_token: str) -> Iterator[tuple[str, str]]:
     """Yield the URL of NATS, and the name of a stream that has all documents."""
@@ -164,7 +194,7 @@ async def _work(
     **options: Any,
 ) -> _Result:
     """Run a new worker. If `handler_s` is None, the handler never yields to the event loop."""
-    stop, meter, name = asyncio.Event(), _Meter(seconds), secrets.token_hex(4)
+    stop, meter = asyncio.Event(), _Meter(seconds)
 
     async def handle(argument: object) -> None:
         if handler_s is not None:
@@ -172,11 +202,36 @@ async def _work(
         if not stop.is_set() and meter.add(len(argument) if isinstance(argument, list) else 1):
             stop.set()
 
-    async with await nats.connect(url) as connection:
-        await client.work(
-            connection.jetstream(), stream, _COLLECTION, name, handle, stop=stop, **options
-        )
+    await _run_worker(client, url, stream, handle, stop=stop, **options)
     return meter.result()
+
+
+async def _fill_window(
+    client: ModuleType, url: str, stream: str, seconds: float, *, first_fails: bool
+) -> _Result:
+    """Run a new worker whose calls end at different times, as real ones do."""
+    stop, meter, first_key = asyncio.Event(), _Meter(seconds, _WARM_UP), ""
+
+    async def handle(change: Any) -> None:
+        nonlocal first_key
+        first_key = first_key or change.key
+        await asyncio.sleep(0.005 + change.sequence % 11 / 1000)
+        if first_fails and change.key == first_key:
+            raise ValueError("the document is invalid")
+        if not stop.is_set() and meter.add(1):
+            stop.set()
+
+    options = {"concurrency": 16, "window": _LARGEST_WINDOW}
+    await _run_worker(client, url, stream, handle, stop=stop, **options)
+    return meter.result()
+
+
+async def _run_worker(
+    client: ModuleType, url: str, stream: str, handle: Callable[[Any], object], **options: Any
+) -> None:
+    async with await nats.connect(url) as connection:
+        name = secrets.token_hex(4)
+        await client.work(connection.jetstream(), stream, _COLLECTION, name, handle, **options)
 
 
 async def _follow(client: ModuleType, url: str, stream: str, seconds: float) -> _Result:

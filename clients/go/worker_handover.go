@@ -69,7 +69,9 @@ func inherit(w *window, metadata map[string]string) {
 		if wait := time.Duration(failures[e.seq].waitSeconds) * time.Second; wait > 0 && w.isPinned {
 			e.retryAt = e.receivedAt.Add(wait)
 		}
-		w.mayHaveFailures = w.mayHaveFailures || e.failures > 0
+		if e.failures > 0 {
+			w.noteFailure(e)
+		}
 	}
 }
 

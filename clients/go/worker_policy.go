@@ -113,7 +113,7 @@ func (p *policy) fail(c *call, now time.Time) {
 	} else if c.role != roleNew && !c.beganAt.Before(s.pausedAt) {
 		s.pacedCalls, s.pausedAt = s.pacedCalls+1, now
 	}
-	c.window.mayHaveFailures = true
+	c.window.noteFailure(c.batch[len(c.batch)-1])
 	if len(c.batch) > 1 {
 		p.failBatch(c.batch, now)
 		return

@@ -116,7 +116,7 @@ func (s *scheduler) nextBatch(w *window, now time.Time) []*entry {
 		return w.nextBatch(now, 0, roleNew, rolePart, roleRetry)
 	}
 	roles := []role{roleNew}
-	if w.mayHaveFailures && !s.policy.isPacing() && s.mayRepeat(now) {
+	if w.mayHaveFailures() && !s.policy.isPacing() && s.mayRepeat(now) {
 		roles = append(roles, rolePart)
 	}
 	batch := w.nextBatch(now, 0, roles...)

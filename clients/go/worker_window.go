@@ -66,8 +66,8 @@ type window struct {
 	bySeq     map[int64]*entry
 	sizeBytes int
 	mode      windowMode // only this file changes it; docs/worker-design.md lists the transitions
-	// Spares a healthy worker the search for failed changes.
-	mayHaveFailures bool
+	// No later change has failed, so the search for failed changes ends here.
+	lastFailedSeq int64
 
 	isPinned  bool   // whether the consumer may deliver several messages at once, to its pinned replica
 	pin       string // the id for the next pull
@@ -351,20 +351,30 @@ func (w *window) continueReclaiming(r *consumerReading) []int64 {
 	return nil
 }
 
-// failedHeads returns the failed changes that wait for nothing but their backoff; none without a pin.
+// noteFailure must be called for the newest of the entries that have lost roleNew.
+func (w *window) noteFailure(e *entry) { w.lastFailedSeq = max(w.lastFailedSeq, e.seq) }
+
+func (w *window) mayHaveFailures() bool { return w.lastFailedSeq > 0 }
+
+// failedHeads returns the failed changes that wait for nothing but their backoff, if mayStart. There
+// are none without a pin.
 func (w *window) failedHeads() (heads []*entry) {
-	if !w.mayHaveFailures || !w.isPinned {
+	if !w.mayHaveFailures() || !w.isPinned {
 		return nil
 	}
-	w.mayHaveFailures = slices.ContainsFunc(w.entries, func(e *entry) bool { return e.role() != roleNew })
-	seen := map[string]bool{}
+	seen, mayPass, endSeq := map[string]bool{}, true, w.lastFailedSeq
+	w.lastFailedSeq = 0
 	for index, e := range w.entries {
-		if e.isWaiting() && e.role() != roleNew && !e.isAmong(seen) && (e.key != "" || index == 0) {
-			heads = append(heads, e)
-		}
-		if e.key == "" || !w.isKeyed {
+		if e.seq > endSeq {
 			break
 		}
+		if e.role() != roleNew {
+			w.lastFailedSeq = e.seq
+			if isNext := mayPass && !e.isAmong(seen) && (e.key != "" || index == 0); isNext && e.isWaiting() {
+				heads = append(heads, e)
+			}
+		}
+		mayPass = mayPass && w.isKeyed && e.key != ""
 		e.addTo(seen)
 	}
 	return heads

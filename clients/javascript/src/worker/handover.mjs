@@ -53,7 +53,7 @@ export function inherit(window, metadata) {
     entry.failures = times + unexplained - entry.crashes;
     entry.splitSize = entry.failures ? 1 : 0;
     entry.retryAtMs = waitS && window.isPinned ? entry.receivedAtMs + 1000 * waitS : 0;
-    window.mayHaveFailures ||= entry.failures > 0;
+    if (entry.failures) window.noteFailure(entry);
   }
 }
 

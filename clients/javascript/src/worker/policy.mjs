@@ -142,7 +142,7 @@ export class Policy {
       streak.pacedCalls++;
       streak.pausedAtMs = nowMs;
     }
-    window.mayHaveFailures = true;
+    window.noteFailure(batch[batch.length - 1]);
     if (batch.length > 1) return this.#failBatch(batch, nowMs);
     const [entry] = batch;
     streak.attempts++;

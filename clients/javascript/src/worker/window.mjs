@@ -61,8 +61,8 @@ export class Window {
   /** @type {Map<number, Entry>} */
   entries = new Map();
   sizeBytes = 0;
-  /** Spares a healthy worker the search for failed changes. */
-  mayHaveFailures = false;
+  /** No later change has failed, so the search for failed changes ends here. */
+  #lastFailedSeq = 0;
   /** @type {"collecting" | "complete" | "draining" | "reclaiming"} */
   #mode = "collecting";
   /** Whether the consumer may deliver several messages at once, to its pinned replica. */
@@ -399,18 +399,40 @@ export class Window {
 
   // --- order -------------------------------------------------------------------------------------
 
-  /** Return the failed changes that wait for nothing but their backoff; none without a pin. */
+  /**
+   * Call this for the newest of the entries that have lost the role `new`.
+   *
+   * @param {Entry} entry
+   */
+  noteFailure({ seq }) {
+    this.#lastFailedSeq = Math.max(this.#lastFailedSeq, seq);
+  }
+
+  get mayHaveFailures() {
+    return this.#lastFailedSeq > 0;
+  }
+
+  /**
+   * Return the failed changes that wait for nothing but their backoff, if `mayStart`. There are none
+   * without a pin.
+   */
   failedHeads() {
     if (!(this.mayHaveFailures && this.isPinned)) return [];
     const heads = [];
     const seen = new Set();
+    const endSeq = this.#lastFailedSeq;
+    let mayPass = true;
+    this.#lastFailedSeq = 0;
     for (const entry of this.entries.values()) {
-      const hasFailed = entry.state === "waiting" && entry.role !== "new";
-      if (hasFailed && (entry.key ? !entry.isAmong(seen) : !seen.size)) heads.push(entry);
-      if (!entry.key || !this.#isKeyed) break;
+      if (entry.seq > endSeq) break;
+      if (entry.role !== "new") {
+        this.#lastFailedSeq = entry.seq;
+        const isNext = mayPass && (entry.key ? !entry.isAmong(seen) : !seen.size);
+        if (isNext && entry.state === "waiting") heads.push(entry);
+      }
+      mayPass &&= this.#isKeyed && entry.key !== "";
       entry.addTo(seen);
     }
-    this.mayHaveFailures = this.list().some((it) => it.role !== "new");
     return heads;
   }
 
