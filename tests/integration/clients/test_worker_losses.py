@@ -1,16 +1,21 @@
 """A worker reports missed changes, and raises no false alarms."""
 
+import asyncio
 import shutil
 from functools import partial
 from itertools import count
 
+import mnc_client
+import nats
 import pytest
-from tests.conformance.services import serve, start_stream
+from tests.conformance.services import TIMEOUT_S, serve, start_stream, unlinked
+from tests.support.asyncio_loop import run_asyncio
 from tests.support.servers import OLD_SERVERS
 
 __all__ = [
     "serve",
     "start_stream",
+    "unlinked",
 ]
 
 _MISSED = "ChangesLost.*may have missed changes"
@@ -126,6 +131,38 @@ def test_a_worker_reports_changes_that_expire_while_its_backlog_grows(
         return "may have missed changes" in service.log
 
     services.reach("began").wait(has_reported, "the report")
+
+
+def test_a_worker_reports_changes_that_a_size_limit_removes_as_fast_as_they_arrive(
+    unlinked, monkeypatch
+):
+    """The handler hangs, so no delivery shows the gap, and the backlog never shrinks."""
+    monkeypatch.setattr(mnc_client, "QUIET_S", 0.5)
+    unlinked.limit(max_msgs=5)
+    unlinked.publish({"_id": 0})
+
+    async def run():
+        began, lost, stop = asyncio.Event(), asyncio.Event(), asyncio.Event()
+
+        async def handle(_):
+            began.set()
+            await stop.wait()
+
+        async def on_lost(_):
+            lost.set()
+
+        async with await nats.connect(unlinked.nats.url) as client, asyncio.TaskGroup() as tasks:
+            worker = client.jetstream(), "cs", "users", "slow", handle
+            tasks.create_task(mnc_client.work(*worker, stop=stop, on_lost=on_lost))
+            try:
+                async with asyncio.timeout(TIMEOUT_S):
+                    await began.wait()
+                    await asyncio.to_thread(unlinked.publish, *({"_id": it} for it in range(1, 20)))
+                    await lost.wait()
+            finally:
+                stop.set()
+
+    run_asyncio(run())
 
 
 def test_a_worker_reports_that_the_stream_lost_acknowledged_messages(start_stream, serve, tmp_path):

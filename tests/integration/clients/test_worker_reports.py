@@ -3,7 +3,8 @@
 import time
 
 import pytest
-from tests.conformance.services import serve, start_stream
+from tests.conformance.services import serve, start_stream, worker_permissions
+from tests.conformance.streams import LinkedStream
 
 from mnc.nats.read.durable_consumers import ListedConsumer
 from mnc.workers.report import NOTE, Report
@@ -74,6 +75,22 @@ def test_one_skip_takes_a_documents_changes_up_to_its_correction(serve, start_st
         assert done.stdout.count("of the document 7 ") == 12
         assert "may be valid" in done.stderr
     services.wait(lambda it: len(it.steps("handled")) == 2, "the valid changes").stop()
+
+
+def test_a_skip_by_id_spares_the_same_id_in_another_collection(serve, start_own_nats, deploy):
+    """The user's changes are valid, and only wait behind the order."""
+    permissions = {"worker": worker_permissions(has_several_collections=True)}
+    stream = LinkedStream(start_own_nats, deploy, permissions)
+    stream.insert([7], "orders", failures=9999)
+    stream.insert([7])
+    stream.users.replace_one({"_id": 7}, {"name": "Ann"})
+    stream.insert([8])
+    services = serve(stream.nats, collection=["users", "orders"])
+    _wait_for_report(services, stream, lambda it: it.failing)
+    for each in services:
+        done = _skip(stream, each, "--id", "7")
+        assert done.stdout.endswith(f"{each.name}: skipped 1 change\n"), done.stderr
+    services.expect([7, 7, 8]).stop()
 
 
 def test_a_skip_takes_effect_behind_a_hanging_call_and_only_once(serve, start_stream, tmp_path):
