@@ -27,6 +27,7 @@ _STAMP: Final = "pin=p at=T deliveries=9"
 _IDLE, _BUSY = f"idle=1 {_STAMP}", f"idle=0 {_STAMP}"
 _ONE, _OLD = f"1=E unsure=1 {_IDLE}", "1=E unsure=1 idle=1 pin=p at=S deliveries=5"
 _OVERTAKEN: Final = f"1=E {_BUSY}"
+_LIMITED: Final = f"rate_limited=1 {_STAMP}"
 
 
 def _succeed(at_s: int, seq: int = 99) -> _Step:
@@ -101,6 +102,20 @@ _SCENARIOS: Final[Mapping[str, Sequence[_Step]]] = {
         *(_fail(1), ("give_up", 0, 1), _note(15, "", own_delivery=5, own_pin="")),
         _note(20, "given_up=8", note="given_up=7", own_delivery=5, own_pin="", unacknowledged=0),
         _note(90, "given_up=8", note="given_up=8"),
+    ],
+    "a permanent failure is no sign of an outage": [
+        *(("fail_permanently", 0, 1, 0), ("give_up", 0, 1), _fail(2)),
+        _note(15, f"given_up=1 2=E unsure=2 {_IDLE}"),
+        *(("fail_permanently", 0, 3, 16), ("end_with", 3, "")),
+        _note(16, f"2=E 3=PermanentError unsure=2 {_IDLE}"),
+    ],
+    "a long pause for a rate limit is noted at once, where the replica holds changes": [
+        *(("limit_rate", 60, 0), _note(1, _LIMITED), _note(2, "", unacknowledged=0)),
+        *(_note(3, "", held=None), _note(74, _LIMITED), _note(75, "", note=_LIMITED)),
+    ],
+    "short pauses are noted once they span 15 seconds, despite successes": [
+        *(("limit_rate", 1, 0), _note(15, ""), ("limit_rate", 17, 16), _note(20, "")),
+        *(_succeed(25), ("limit_rate", 31, 30), _succeed(31), _note(32, _LIMITED)),
     ],
     "a slow call names no failing change": [_note(40, f"slow=3 batch=21 {_STAMP}", slow=[3, 21])],
     "an error's type is one short word": [

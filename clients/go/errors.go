@@ -1,11 +1,13 @@
-// The errors of the client: first those that callers handle, then those of requests to JetStream.
+// The errors of the client: first those that callers handle or return, then those of requests to JetStream.
 
 package mnc
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"log/slog"
+	"time"
 
 	"github.com/nats-io/nats.go/jetstream"
 )
@@ -32,6 +34,49 @@ var (
 	// errAgain never reaches the caller: the attempt is repeated.
 	errAgain = errors.New("there is no result yet")
 )
+
+// RateLimitError tells a worker that the destination wants it to wait. A handler may also wrap it.
+//
+//	return &mnc.RateLimitError{RetryAfter: 30 * time.Second}
+//
+// The call uses no attempt. The whole replica starts no call for RetryAfter, but at most for an hour,
+// and then continues with the oldest change.
+type RateLimitError struct {
+	// RetryAfter is the pause. Unless it is positive, the pause grows like the backoff until a call succeeds.
+	RetryAfter time.Duration
+	// Err is the optional cause.
+	Err error
+}
+
+func (e *RateLimitError) Error() string {
+	return withCause("the destination has a rate limit", e.Unwrap())
+}
+
+// Unwrap returns Err.
+func (e *RateLimitError) Unwrap() error { return cmp.Or(e, new(RateLimitError)).Err }
+
+// PermanentError tells a worker that no retry can help a change. A handler may also wrap it.
+//
+//	return &mnc.PermanentError{Err: err}
+//
+// The change goes to OnGiveUp at once; without that option, the worker ends. A batch is first halved
+// until the change is alone.
+type PermanentError struct {
+	// Err is the optional cause.
+	Err error
+}
+
+func (e *PermanentError) Error() string { return withCause("no retry can help the change", e.Unwrap()) }
+
+// Unwrap returns Err.
+func (e *PermanentError) Unwrap() error { return cmp.Or(e, new(PermanentError)).Err }
+
+func withCause(text string, cause error) string {
+	if cause == nil {
+		return text
+	}
+	return text + ": " + cause.Error()
+}
 
 // workLost omits the text of ErrChangesLost, whose remedy is for followers.
 func workLost(problem string) error {

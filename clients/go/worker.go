@@ -33,7 +33,7 @@ type Worker struct {
 	// batch and a graceful handover are not attempts. After the last attempt, Run returns the
 	// handler's error, and the change stays.
 	MaxAttempts int
-	// OnGiveUp is called after MaxAttempts instead. If it returns nil, the change is skipped.
+	// OnGiveUp is called after MaxAttempts or a [PermanentError] instead. If it returns nil, the change is skipped.
 	OnGiveUp func(context.Context, Change, error) error
 	// AcceptUnreadable passes Unreadable changes to the handler, instead of counting them as failures.
 	AcceptUnreadable bool
@@ -71,7 +71,8 @@ type Worker struct {
 
 // Run calls handler for each change: in order for each document, and from several goroutines with
 // Concurrency or partitions. A change is acknowledged when handler returns nil, and retried with
-// backoff after an error or a panic.
+// backoff after an error or a panic. A [PermanentError] makes an attempt the last one, and a
+// [RateLimitError] pauses the replica without using an attempt.
 //
 // Once ctx is done, the running handlers finish and are acknowledged, and Run returns nil; their
 // context isn't cancelled. The error, which is also logged, may be ErrChangesLost or

@@ -11,8 +11,9 @@ import (
 
 const (
 	// A call that takes longer isn't worth waiting for.
-	slowCall   = 5 * time.Second
-	settlePoll = 20 * time.Millisecond
+	slowCall     = 5 * time.Second
+	settlePoll   = 20 * time.Millisecond
+	logRateLimit = 10 * time.Second
 )
 
 // attempts has the running calls of one partition.
@@ -116,8 +117,8 @@ func (a *attempts) prepare(e *entry) (_ Change, err error) {
 
 // try calls the handler, and returns its error if that is down to a single change.
 func (a *attempts) try(c *call, changes []Change) (err error) {
-	o, first := a.options, c.batch[0]
-	if !a.mayStart(first) {
+	o, wasCalled := a.options, false
+	if !a.mayStart(c.batch[0]) {
 		return nil
 	}
 	if index := slices.IndexFunc(changes, func(c Change) bool { return c.Err != nil }); index >= 0 && !o.AcceptUnreadable {
@@ -125,6 +126,7 @@ func (a *attempts) try(c *call, changes []Change) (err error) {
 	} else if index := slices.IndexFunc(c.batch, func(e *entry) bool { return e.orderErr != nil }); index >= 0 {
 		err = c.batch[index].orderErr
 	} else {
+		wasCalled = true
 		a.unlocked(func() {
 			err = callWithin(a.lasting, o.Timeout, func(ctx context.Context) error { return o.handler(ctx, changes) })
 		})
@@ -136,24 +138,64 @@ func (a *attempts) try(c *call, changes []Change) (err error) {
 		a.longestSuccess = max(a.longestSuccess, time.Since(c.beganAt))
 		return nil
 	}
-	now, step := time.Now(), "splits"
-	a.policy.fail(c, now)
-	if first.retryAt.After(now) {
-		step = "retries"
-	}
-	if len(c.batch) > 1 {
-		warnf("the worker %s %s a failed batch of %d: %v", o.Name, step, len(c.batch), err)
+	// OrderBy isn't called again, so no pause would end its error.
+	if cause := causeOf(err); cause.isRateLimit && wasCalled {
+		a.limitRate(c, cause.wait, err)
 		return nil
 	}
-	o.State.failures.Add(1)
-	a.failedSeq = first.seq
-	a.report.fail(a.number, first.seq, first.key, errorType(err), now)
-	warnf("attempt %d of the worker %s at message %d failed (%s): %v", first.attempts(), o.Name, first.seq, first.describe(), err)
+	if a.countFailure(c, err); len(c.batch) > 1 {
+		return nil
+	}
 	return err
+}
+
+// limitRate pauses the replica. The changes stay in the window, also without a pin.
+func (a *attempts) limitRate(c *call, wait time.Duration, err error) {
+	now := time.Now()
+	a.policy.limitRate(c, wait, now)
+	until := a.policy.limitedUntil
+	a.report.limitRate(until, now)
+	if until.Sub(a.rateLimitLoggedUntil) >= logRateLimit {
+		a.rateLimitLoggedUntil = until
+		warnf("the worker %s is rate limited, and waits %.1f s: %v", a.options.Name, until.Sub(now).Seconds(), err)
+	}
+	if !a.window.isPinned { // a window's changes are checked when they are returned
+		a.endIfExpiring(c.batch[0], until.Sub(now))
+	}
+}
+
+func (a *attempts) countFailure(c *call, err error) {
+	o, first, isFinal, now := a.options, c.batch[0], causeOf(err).isPermanent, time.Now()
+	if isFinal {
+		a.policy.failPermanently(c, now)
+	} else {
+		a.policy.fail(c, now)
+	}
+	if len(c.batch) > 1 {
+		step := "splits"
+		if first.retryAt.After(now) {
+			step = "retries"
+		}
+		warnf("the worker %s %s a failed batch of %d: %v", o.Name, step, len(c.batch), err)
+		return
+	}
+	a.failedSeq = first.seq
+	result := "failed"
+	if isFinal {
+		result = "failed permanently"
+		a.report.failPermanently(a.number, first.seq, now)
+	} else {
+		o.State.failures.Add(1)
+		a.report.fail(a.number, first.seq, first.key, errorType(err), now)
+	}
+	warnf("attempt %d of the worker %s at message %d %s (%s): %v", first.attempts(), o.Name, first.seq, result, first.describe(), err)
 }
 
 // mayStart checks again, because a barrier, a large payload or a note may have taken long.
 func (a *attempts) mayStart(e *entry) bool {
+	if time.Now().Before(a.policy.limitedUntil) {
+		return false
+	}
 	if !a.window.isPinned { // a replica that stops still handles the message of its last pull
 		return a.owns(e)
 	}
@@ -164,7 +206,8 @@ func (a *attempts) owns(e *entry) bool { return e.isHeld && a.window.isLeased(ti
 
 // settle retries a change that has failed alone, here or on another replica, or gives up on it.
 func (a *attempts) settle(e *entry, change Change, failure error) {
-	isLeaving := a.shouldLeave(e)
+	isFinal := causeOf(failure).isPermanent
+	isLeaving := !isFinal && a.shouldLeave(e)
 	if !e.isHeld {
 		return
 	}
@@ -172,7 +215,7 @@ func (a *attempts) settle(e *entry, change Change, failure error) {
 	if isLeaving {
 		a.rest(delay)
 	}
-	if a.policy.givesUp(e, isLeaving) {
+	if isFinal || a.policy.givesUp(e, isLeaving) {
 		if unedited, err := a.prepare(e); err == nil { // a shutdown may keep a large payload from being fetched
 			unedited.Attempt = change.Attempt
 			change = unedited
@@ -180,12 +223,17 @@ func (a *attempts) settle(e *entry, change Change, failure error) {
 		a.giveUp(e, change, failure)
 		return
 	}
-	// JetStream counts an expired message as acknowledged, so nobody else would notice.
-	if time.Since(e.stored())+delay+time.Second >= a.group.stream().maxAge() {
-		a.fail(workLost(fmt.Sprintf("message %d expires before its next attempt", e.seq)))
-	}
+	a.endIfExpiring(e, delay)
 	if !a.window.isPinned {
 		a.window.drain() // any replica may make the next attempt
+	}
+}
+
+// endIfExpiring fails the replica if e expires within delay. JetStream counts an expired message as
+// acknowledged, so nobody else would notice.
+func (a *attempts) endIfExpiring(e *entry, delay time.Duration) {
+	if time.Since(e.stored())+delay+time.Second >= a.group.stream().maxAge() {
+		a.fail(workLost(fmt.Sprintf("message %d expires before its next attempt", e.seq)))
 	}
 }
 

@@ -54,6 +54,9 @@ type entry struct {
 	failures     int // how often the change has failed alone, on any replica
 	crashes      int // how many replicas have received the change, and neither answered nor handed it over
 	suspicion    suspicion
+	// The size to which a PermanentError has cut the change's batch; 0 if none has. Unlike splitSize, it
+	// leaves the role as it is, so the halves wait for no pause.
+	searchSize int
 }
 
 // isAmong says whether the change has one of the keys that addTo has collected.
@@ -93,7 +96,7 @@ func (e *entry) batchLimit() int {
 	if e.isSuspected() {
 		return 1
 	}
-	return cmp.Or(e.splitSize, e.maxBatch)
+	return min(cmp.Or(e.splitSize, e.maxBatch), cmp.Or(e.searchSize, e.maxBatch))
 }
 
 func (e *entry) describe() string {

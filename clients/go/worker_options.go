@@ -59,8 +59,6 @@ func (o *workerOptions) validate() error {
 		return fmt.Errorf("%q is not a worker's name: use letters, digits, - and _", o.Name)
 	case o.FromNow && o.StartSequence != 0:
 		return errors.New("FromNow and StartSequence exclude each other")
-	case o.OnGiveUp != nil && o.MaxAttempts == 0:
-		return errors.New("OnGiveUp needs MaxAttempts")
 	case o.AckWait < time.Second || isNegative:
 		return errors.New("AckWait must be at least a second, and no number negative")
 	case o.Window < o.changesAtOnce():

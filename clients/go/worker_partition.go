@@ -45,6 +45,7 @@ type partition struct {
 	standbys                      *standbys
 	lastDelivery                  *message
 	pulledAt, renewedAt, syncedAt time.Time
+	heldAt                        time.Time // the last sync before the shutdown; without a pin, a paused replica doesn't pull
 	isCutOff, wasInterrupted      bool
 	isRecalling                   bool // whether recallDuringPull is at work
 	absences                      int
@@ -130,7 +131,7 @@ func (p *partition) isFinished() bool {
 		return false
 	}
 	isEmpty := p.window.isEmpty() && !p.mayGetLateDeliveries()
-	return isEmpty || time.Since(latest(p.attempts.endedAt, p.pulledAt)) > p.group.ackWait
+	return isEmpty || time.Since(latest(p.attempts.endedAt, p.pulledAt, p.heldAt)) > p.group.ackWait
 }
 
 // mayGetLateDeliveries allows for a cluster, in which a pull can end before its messages arrive.
@@ -321,6 +322,9 @@ func (p *partition) sync(ctx context.Context, s *sender) error {
 		return err
 	}
 	p.state, p.syncedAt = reading.consumerState, time.Now()
+	if !p.isStopping() {
+		p.heldAt = p.syncedAt
+	}
 	p.progress.observe(p.state, endSeq, eventSeq, p.wasInterrupted)
 	p.wasInterrupted = false
 	if recalled := p.confirm(reading); w.mode == windowReclaiming {

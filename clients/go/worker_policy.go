@@ -7,6 +7,9 @@
 //  3. A failed batch is halved. But if a failed call succeeds unchanged, halving wasn't needed: the
 //     batches are joined again, and are retried whole for a while before the next split.
 //  4. A replica at which nothing succeeds leaves the changes to one that is waiting.
+//
+// These rules don't apply if the handler has named the cause. A rate limit only pauses the replica.
+// A permanent failure halves a batch at once, and is the last attempt of a single change.
 
 package mnc
 
@@ -31,6 +34,8 @@ const (
 	failuresPerTurn = 5
 	// A burst of failures causes no handover unless it lasts this many times RetryDelay.
 	delaysPerTurn = 4
+	// A rate limit's time may be in the wrong unit, which must neither spin nor stop a replica.
+	minLimitWait, maxLimitWait = 10 * time.Millisecond, time.Hour
 )
 
 // call is one attempt at a change or a batch.
@@ -59,6 +64,9 @@ type policy struct {
 	retriesAhead                 int     // how many retries go before new changes: one more for each that succeeds in a row
 	streak                       *streak // nil after a success
 	hasSucceeded, retriesBatches bool
+
+	limitedUntil  time.Time // no call may start before this time, because of a rate limit
+	untimedLimits int       // how many pauses since the last success were for a rate limit without a time
 }
 
 func newPolicy(retryDelay time.Duration, maxAttempts int) *policy {
@@ -78,7 +86,7 @@ func (p *policy) pause(failures int) time.Duration {
 }
 
 func (p *policy) succeed(c *call, windows []*window) {
-	p.streak, p.hasSucceeded = nil, true
+	p.streak, p.hasSucceeded, p.untimedLimits = nil, true, 0
 	p.maxRepeats++
 	if c.role == roleRetry {
 		p.retriesAhead++
@@ -107,7 +115,7 @@ func (p *policy) joinBatches(windows []*window, maxFailures int) {
 func (p *policy) fail(c *call, now time.Time) {
 	p.streak = cmp.Or(p.streak, &streak{beganAt: c.beganAt, pausedAt: never})
 	p.retriesAhead = 1
-	s, e := p.streak, c.batch[0]
+	s := p.streak
 	if s.calls++; s.calls == failuresToPace {
 		p.maxRepeats, s.pausedAt = 1, now
 	} else if c.role != roleNew && !c.beganAt.Before(s.pausedAt) {
@@ -119,6 +127,10 @@ func (p *policy) fail(c *call, now time.Time) {
 		return
 	}
 	s.attempts++
+	p.useAttempt(c.batch[0], now)
+}
+
+func (p *policy) useAttempt(e *entry, now time.Time) {
 	e.failures++
 	e.state, e.splitSize, e.retryAt = entryFailed, 1, now.Add(p.backoff(e.failures))
 }
@@ -163,6 +175,31 @@ func (p *policy) givesUp(e *entry, isLeaving bool) bool {
 	// Otherwise a replica with a wrong password would skip every change if MaxAttempts is 1.
 	isSpared := isLeaving && !p.hasSucceeded && e.attempts() == 1
 	return e.failures >= p.maxAttempts && !isSpared
+}
+
+// limitRate pauses all calls. wait is 0 if the handler doesn't know for how long.
+func (p *policy) limitRate(c *call, wait time.Duration, now time.Time) {
+	if wait > 0 {
+		wait = min(max(wait, minLimitWait), maxLimitWait)
+	} else {
+		if !c.beganAt.Before(p.limitedUntil) { // the calls that were running when a pause began belong to that pause
+			p.untimedLimits++
+		}
+		wait = p.backoff(p.untimedLimits)
+	}
+	p.limitedUntil = latest(p.limitedUntil, now.Add(wait))
+}
+
+// failPermanently halves a batch. A single change is to be given up next.
+func (p *policy) failPermanently(c *call, now time.Time) {
+	if len(c.batch) == 1 {
+		c.window.noteFailure(c.batch[0])
+		p.useAttempt(c.batch[0], now)
+		return
+	}
+	for _, e := range c.batch {
+		e.searchSize = (len(c.batch) + 1) / 2
+	}
 }
 
 // isPacing says whether nothing succeeds. If MaxAttempts is 1, there is no retry for which a pause

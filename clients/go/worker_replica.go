@@ -38,6 +38,8 @@ type replica struct {
 	report         *report
 	sharing        *sharing
 	longestSuccess time.Duration
+
+	rateLimitLoggedUntil time.Time // the end of the last pause that was logged
 }
 
 func runReplica(ctx context.Context, options *workerOptions) error {

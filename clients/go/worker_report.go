@@ -1,12 +1,13 @@
 // Decides what a replica reports to operators, in the note mnc.report. Pure.
 //
-// A consumer's counters don't say which changes of a window fail. The note states three facts, and
+// A consumer's counters don't say which changes of a window fail. The note states four facts, and
 // leaves it to the operator whether the changes or their destination are at fault:
 //
 //  1. A change is failing from 15 seconds after it has first failed alone, until it is settled.
 //  2. It is overtaken if another call has succeeded between two of its failures.
 //  3. The replica is idle if no call has succeeded for 15 seconds. All calls fail if two documents
 //     that aren't overtaken have also failed since the last success.
+//  4. It is rate limited once its pauses span 15 seconds, and until it has had none for as long.
 
 package mnc
 
@@ -70,6 +71,8 @@ type report struct {
 	failedKeys  map[string]bool
 	givenUp     map[int]int64 // by partition, since its last note
 	writtenAt   map[int]time.Time
+
+	limitedFrom, limitedUntil time.Time
 }
 
 // newReport takes as limit how long a change may wait for its batch and for its call.
@@ -114,6 +117,25 @@ func (r *report) fail(partition int, seq int64, key, errorType string, now time.
 	if !f.isOvertaken && len(r.failedKeys) < 2 {
 		r.failedKeys[key] = true
 	}
+}
+
+// failPermanently counts a failure that is known to be the change's own, as if it had been overtaken.
+func (r *report) failPermanently(partition int, seq int64, now time.Time) {
+	r.failures[seq] = &failedChange{
+		partition: partition, dueAt: now.Add(r.lasting()), successes: r.successes, errorType: "PermanentError", isOvertaken: true,
+	}
+}
+
+// limitRate counts a pause for a rate limit.
+func (r *report) limitRate(until, now time.Time) {
+	if now.Sub(r.limitedUntil) >= r.lasting() {
+		r.limitedFrom = now
+	}
+	r.limitedUntil = until
+}
+
+func (r *report) isRateLimited(now time.Time) bool {
+	return r.limitedUntil.Sub(r.limitedFrom) >= r.lasting() && now.Sub(r.limitedUntil) < r.lasting()
 }
 
 // inherit keeps counting the changes that the previous replica has reported.
@@ -203,6 +225,9 @@ func (r *report) trouble(v reportView, now time.Time) (words []string) {
 	}
 	if v.slow != nil {
 		words = append(words, fmt.Sprintf("slow=%d batch=%d", v.slow[0], v.slow[1]))
+	}
+	if r.isRateLimited(now) && v.unacknowledged > 0 && v.held != nil {
+		words = append(words, "rate_limited=1")
 	}
 	if v.barrier != "" && (len(due) > 0 || v.slow != nil) {
 		words = append(words, "barrier="+toWord(v.barrier))

@@ -38,7 +38,7 @@ func replayReportStep(t *testing.T, r *report, step []byte) {
 		partition       int
 		seq             int64
 		seqs            []int64
-		at              seconds
+		at, until       seconds
 	)
 	switch decode[[]any](t, step)[0] {
 	case "succeed":
@@ -50,6 +50,12 @@ func replayReportStep(t *testing.T, r *report, step []byte) {
 	case "fail":
 		unpack(step, &name, &partition, &seq, &key, &text, &at)
 		r.fail(partition, seq, key, text, at.time())
+	case "fail_permanently":
+		unpack(step, &name, &partition, &seq, &at)
+		r.failPermanently(partition, seq, at.time())
+	case "limit_rate":
+		unpack(step, &name, &until, &at)
+		r.limitRate(until.time(), at.time())
 	case "give_up":
 		unpack(step, &name, &partition, &seq)
 		r.giveUp(partition, seq)

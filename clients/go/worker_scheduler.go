@@ -20,7 +20,7 @@ type scheduler struct {
 	batchWait, ackWait time.Duration
 
 	running []*call
-	wakeAt  time.Time // when a batch or a retry that start has held back is due, or never
+	wakeAt  time.Time // when a call that start has held back is due, or never
 }
 
 // beginFunc starts a batch, and says whether another may follow.
@@ -33,6 +33,9 @@ func (s *scheduler) start(windows []*window, now time.Time) (started []*call) {
 	free := s.concurrency - len(filtered(s.running, func(c *call) bool { return !c.isAtBarrier }))
 	runsAlone := func(c *call) bool { return c.batch[0].isSuspected() }
 	if len(windows) == 0 || free <= 0 || slices.ContainsFunc(s.recent(now), runsAlone) {
+		return nil
+	}
+	if !s.isDue(s.policy.limitedUntil, now) {
 		return nil
 	}
 	s.choose(windows, now, func(w *window, batch []*entry) bool {
@@ -120,7 +123,7 @@ func (s *scheduler) nextBatch(w *window, now time.Time) []*entry {
 		roles = append(roles, rolePart)
 	}
 	batch := w.nextBatch(now, 0, roles...)
-	isFilling := len(batch) > 0 && len(batch) < batch[0].batchLimit()
+	isFilling := len(batch) > 0 && len(batch) < batch[0].batchLimit() && batch[0].searchSize == 0
 	if isFilling && !s.isDue(batch[0].receivedAt.Add(s.batchWait), now) {
 		return nil
 	}

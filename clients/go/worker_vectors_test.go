@@ -112,6 +112,20 @@ func (r *workerCore) step(name string, argument []byte) any {
 		r.scheduler.end(c)
 	case "fail":
 		return r.fail(argument)
+	case "limit_rate":
+		limit := decode[struct {
+			Call int
+			Wait seconds `json:"wait_s"`
+		}](r.t, argument)
+		r.policy.limitRate(r.calls[limit.Call], limit.Wait.duration(), r.now)
+		r.scheduler.end(r.calls[limit.Call])
+	case "fail_permanently":
+		c := r.calls[decode[int](r.t, argument)]
+		if r.policy.failPermanently(c, r.now); len(c.batch) == 1 {
+			c.batch[0].state = entryDone
+		}
+		r.scheduler.end(c)
+		return len(c.batch) == 1
 	case "acknowledge":
 		seqs := seqsOf(w.nextAcknowledgements(r.now))
 		slices.Sort(seqs)

@@ -2,6 +2,8 @@
 import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import { Message } from "./src/delivery.mjs";
+import { PermanentError, RateLimitError } from "./src/errors.mjs";
+import { isPermanent, requestedWaitMs } from "./src/worker/causes.mjs";
 import { Entry, inStreamOrder } from "./src/worker/entry.mjs";
 import { inherit, markSuspects, toNote } from "./src/worker/handover.mjs";
 import { Policy } from "./src/worker/policy.mjs";
@@ -98,6 +100,20 @@ class Core {
     return { rest_s: isLeaving ? policy.restMs(nowMs) / 1000 : 0, gives_up: givesUp };
   }
 
+  limit_rate({ call: number, wait_s }) {
+    this.policy.limitRate(this.calls[number], toMs(wait_s), this.nowMs);
+    this.scheduler.end(this.calls[number]);
+  }
+
+  fail_permanently(number) {
+    const call = this.calls[number];
+    this.policy.failPermanently(call, this.nowMs);
+    const givesUp = call.batch.length === 1;
+    if (givesUp) call.batch[0].state = "done";
+    this.scheduler.end(call);
+    return givesUp;
+  }
+
   acknowledge() {
     return toSeqs(inStreamOrder(this.window.nextAcknowledgements(this.nowMs)));
   }
@@ -147,6 +163,8 @@ for (const { name, limit_s, steps } of reports) {
     succeed: (seqs, timeS) => report.succeed(seqs, toMs(timeS)),
     inherit: (partition, seqs, note) => report.inherit(partition, seqs, note),
     fail: (partition, seq, key, type, timeS) => report.fail(partition, seq, key, type, toMs(timeS)),
+    fail_permanently: (partition, seq, timeS) => report.failPermanently(partition, seq, toMs(timeS)),
+    limit_rate: (untilS, timeS) => report.limitRate(toMs(untilS), toMs(timeS)),
     give_up: (partition, seq) => report.giveUp(partition, seq),
     end_with: (seq, type) => report.endWith(seq, type),
     renew: (partition) => report.renew(partition),
@@ -169,3 +187,20 @@ for (const [type, error] of Object.entries({
 })) {
   assert.equal(errorType(error), type);
 }
+
+const limit = (retryAfterMs) => new RateLimitError({ retryAfterMs });
+const invalid = new PermanentError("no address");
+for (const [error, waitMs, isFinal = false] of [
+  [limit(1500), 1500],
+  [new RateLimitError("slow down", { retryAfterMs: Infinity }), Infinity],
+  ...[undefined, null, -1, NaN, "120", 5n, {}].map((it) => [limit(it), 0]),
+  [new RateLimitError(), 0],
+  [invalid, null, true],
+  [new AggregateError([limit(5), new AggregateError([limit(7), invalid])]), 7, true],
+  [new Error("converted", { cause: invalid }), null],
+  [Object.assign(new Error("of another library"), { name: "RateLimitError" }), null],
+  [undefined, null],
+]) {
+  assert.deepEqual([error, requestedWaitMs(error), isPermanent(error)], [error, waitMs, isFinal]);
+}
+assert.equal(new RateLimitError({ cause: invalid }).cause, invalid);

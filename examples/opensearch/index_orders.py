@@ -16,14 +16,15 @@ import signal
 import sys
 from base64 import b64decode
 from collections.abc import Iterable, Iterator, Sequence
+from http import HTTPStatus
 from itertools import islice
 from typing import Any
 from uuid import UUID
 
 import nats
-from mnc_client import Change, describe, to_token, work
+from mnc_client import Change, RateLimitError, describe, to_token, work
 from nats.js import JetStreamContext
-from opensearchpy import OpenSearch, helpers
+from opensearchpy import OpenSearch, TransportError, helpers
 
 Json = dict[str, Any]
 
@@ -43,6 +44,15 @@ search = OpenSearch(os.environ.get("OPENSEARCH_URL", "http://127.0.0.1:9200"), t
 
 def handle(changes: Sequence[Change]) -> None:
     """Apply a batch. A plain `def` runs in a thread, so the blocking client is safe here."""
+    try:
+        apply(changes)
+    except TransportError as error:
+        if error.status_code == HTTPStatus.TOO_MANY_REQUESTS:
+            raise RateLimitError(f"OpenSearch is overloaded: {error.error}") from error
+        raise
+
+
+def apply(changes: Sequence[Change]) -> None:
     first = changes[0]  # a drop or a snapshot boundary always comes alone
     index = INDEX_OF[first.collection]
     match first.action:
@@ -182,6 +192,8 @@ def write(index: str, actions: Iterable[Json], tolerated: Iterable[str] = ()) ->
     ):
         (result,) = item.values()
         if error := result.get("error"):  # deleting a missing entry is not an error
+            if result["status"] == HTTPStatus.TOO_MANY_REQUESTS:
+                raise RateLimitError(f"{index} is overloaded: {error['type']}")
             if error["type"] not in tolerated:
                 raise RuntimeError(f"writing to {index} failed: {error['type']}")
             errors[result["_id"]] = error

@@ -92,8 +92,8 @@ ALERTS: Sequence[Alert] = (
         ),
         summary="The worker {{ $labels.worker }} gives up changes",
         description=(
-            "Changes have used up `max_attempts` in the last 30 minutes. The worker's log has "
-            "their errors."
+            "Changes have used up `max_attempts` or failed with `PermanentError` in the last 30 "
+            "minutes. The worker's log has their errors."
         ),
     ),
     Alert(

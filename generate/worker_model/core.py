@@ -123,6 +123,20 @@ class Core:
         self.scheduler.end(call)
         return {"rest_s": policy.rest_s(self._now_s) if leaves else 0, "gives_up": gives_up}
 
+    def _limit_rate(self, limit: Json) -> None:
+        call = self.calls[limit["call"]]
+        self._policy.limit_rate(call, limit["wait_s"], self._now_s)
+        self.scheduler.end(call)
+
+    def _fail_permanently(self, number: int) -> bool:
+        """Answer whether a change is given up."""
+        call = self.calls[number]
+        self._policy.fail_permanently(call, self._now_s)
+        if gives_up := len(call.batch) == 1:
+            call.batch[0].state = "done"
+        self.scheduler.end(call)
+        return gives_up
+
     def _acknowledge(self) -> list[int]:
         return sorted(_seqs(self.window.next_acknowledgements(self._now_s)))
 

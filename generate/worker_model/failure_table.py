@@ -11,7 +11,7 @@ from itertools import product
 from typing import Final, NamedTuple
 
 from generate.worker_model.core import Settings
-from generate.worker_model.replica import Attempt
+from generate.worker_model.replica import Attempt, Outcome
 from generate.worker_model.world import World
 
 FAILURE_S: Final = 60
@@ -36,18 +36,38 @@ class Failure(NamedTuple):
     """Whether a call fails, whatever its changes."""
     is_permanent: bool = False
     takes_s: float = 0.0625
+    outcome: Outcome = "failed"
+    """What the handler says about a call that fails."""
+    has_time: bool = False
+    """Whether a rate limit says when the next call is allowed."""
+
+
+def _is_over_limit(cell: "Cell", attempt: Attempt) -> bool:
+    return cell.calls[int(attempt.began_at_s)] > CALLS_PER_S
+
+
+def _is_of_few(seq: int) -> bool:
+    return seq in {10, 50, 51}
+
+
+def _is_of_run(seq: int) -> bool:
+    return 10 <= seq < 110
 
 
 FAILURES: Final[Mapping[str, Failure]] = {
     "full outage": Failure(refuses=lambda *_: True),
     "tenant fails": Failure(lambda seq: seq % 5 == 0),
     "tenant times out": Failure(lambda seq: seq % 5 == 0, takes_s=TIMEOUT_S),
-    "rate limit": Failure(refuses=lambda cell, it: cell.calls[int(it.began_at_s)] > CALLS_PER_S),
+    "rate limit": Failure(refuses=_is_over_limit),
     "5 % at random": Failure(refuses=lambda cell, _: cell.world.random.random() < 0.05),
     "30 % at random": Failure(refuses=lambda cell, _: cell.world.random.random() < 0.3),
-    "few invalid": Failure(lambda seq: seq in {10, 50, 51}, is_permanent=True),
-    "run of invalid": Failure(lambda seq: 10 <= seq < 110, is_permanent=True),
+    "few invalid": Failure(_is_of_few, is_permanent=True),
+    "run of invalid": Failure(_is_of_run, is_permanent=True),
     "broken replica": Failure(refuses=lambda cell, it: it.replica is cell.first_owner),
+    "RateLimitError": Failure(refuses=_is_over_limit, outcome="rate limited", has_time=True),
+    "RateLimitError without a time": Failure(refuses=_is_over_limit, outcome="rate limited"),
+    "few PermanentErrors": Failure(_is_of_few, is_permanent=True, outcome="permanent"),
+    "run of PermanentErrors": Failure(_is_of_run, is_permanent=True, outcome="permanent"),
 }
 
 CELLS: Final = [*product(FAILURES, WORKERS, ("trickle", "backlog"), ("alone", "standby"))]
@@ -81,7 +101,9 @@ class Cell:
         self.calls[int(attempt.began_at_s)] += 1
         applies = failure.is_permanent or attempt.began_at_s < self.ends_at_s
         if applies and (any(map(failure.affects, attempt.seqs)) or failure.refuses(self, attempt)):
-            attempt.outcome, attempt.takes_s = "failed", failure.takes_s
+            attempt.outcome, attempt.takes_s = failure.outcome, failure.takes_s
+            if failure.has_time:
+                attempt.retry_after_s = 1 - attempt.began_at_s % 1
 
     @property
     def delay_s(self) -> float:

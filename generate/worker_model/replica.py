@@ -12,6 +12,8 @@ from generate.worker_model.core import Core, Settings
 
 _SLOW_S: Final = 5
 
+Outcome = Literal["handled", "failed", "rate limited", "permanent", "given up", "kills"]
+
 
 @dataclass(eq=False)
 class Attempt:
@@ -23,7 +25,9 @@ class Attempt:
     """The first change's `attempt`."""
     began_at_s: float
     takes_s: float = 0.0625
-    outcome: Literal["handled", "failed", "given up", "kills"] = "handled"
+    outcome: Outcome = "handled"
+    retry_after_s: float = 0
+    """The time of a rate limit; 0 if it has none."""
 
 
 class Replica:
@@ -191,15 +195,24 @@ class Replica:
             yield
 
     def _end(self, number: int, attempt: Attempt) -> None:
-        window, entry = self._window, self.core.calls[number].batch[0]
         if attempt.outcome == "kills":
             self.is_alive = False
             return
-        if entry.suspicion:
+        if self.core.calls[number].batch[0].suspicion:
             self._consumer.metadata.pop("mnc.suspect", None)
-        if attempt.outcome != "failed":
-            self._step("succeed", number)
-            return
+        match attempt.outcome:
+            case "failed":
+                self._fail(number, attempt)
+            case "rate limited":
+                self._step("limit_rate", {"call": number, "wait_s": attempt.retry_after_s})
+            case "permanent":
+                if self._step("fail_permanently", number):
+                    attempt.outcome = "given up"
+            case _:
+                self._step("succeed", number)
+
+    def _fail(self, number: int, attempt: Attempt) -> None:
+        window, entry = self._window, self.core.calls[number].batch[0]
         has_standby = any(it.send != self._send for it in self._consumer.pulls)
         verdict = self._step("fail", {"call": number, "standby": has_standby})
         if verdict["gives_up"]:

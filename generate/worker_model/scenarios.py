@@ -81,6 +81,29 @@ def _rate_limit(world: World) -> None:
         world.run(0.25)
 
 
+def _rate_limit_errors(world: World) -> None:
+    """Pauses without a time grow until a success, and a shorter time cuts no pause short."""
+    times_s = [0] * 9 + [None, 0, 0, None, 1e-6, 2.5, 0.25, None, None, 12]
+
+    def handler(attempt: Attempt) -> None:
+        if times_s and (wait_s := times_s.pop(0)) is not None:
+            attempt.outcome, attempt.retry_after_s = "rate limited", wait_s
+
+    world.handler = handler
+    world.publish("abcdefghijklmnopqrstuvwxa")
+
+
+def _permanent_errors_beside_an_outage(world: World) -> None:
+    def handler(attempt: Attempt) -> None:
+        if 0.1 < attempt.began_at_s < 2:
+            attempt.outcome = "failed"
+        elif {2, 3, 9, 15} & {*attempt.seqs}:
+            attempt.outcome = "permanent"
+
+    world.handler = handler
+    world.publish("abcdefgbijklmno")
+
+
 def _tenant_that_times_out(world: World) -> None:
     def handler(attempt: Attempt) -> None:
         if attempt.seqs[0] % 3 == 0:
@@ -148,6 +171,10 @@ _SCENARIOS: Final[Sequence[tuple[Callable[[World], None], Settings, int]]] = (
     (_bad_changes_before_a_good_one, _CONCURRENT._replace(retry_delay_s=0.125), 1),
     (_failure_and_then_a_bad_change, _BATCHES._replace(concurrency=1, max_attempts=2), 1),
     (_rate_limit, _BATCHES, 1),
+    (_rate_limit_errors, Settings(max_attempts=1, ack_wait_s=10, retry_delay_s=0.125), 1),
+    (_rate_limit_errors, _CONCURRENT._replace(max_attempts=1), 1),
+    (_permanent_errors_beside_an_outage, _BATCHES._replace(batch_size=5, batch_wait_s=4), 1),
+    (_permanent_errors_beside_an_outage, _CONCURRENT, 1),
     (_tenant_that_times_out, _CONCURRENT._replace(max_attempts=3), 1),
     (_broken_replica, Settings(max_attempts=1), 2),
     (_broken_replica, _CONCURRENT._replace(max_attempts=1), 2),

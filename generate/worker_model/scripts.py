@@ -242,3 +242,11 @@ def _the_newest_change_of_an_order_key_is_acknowledged_last(it: ScriptedReplica)
     _expect(it.start(), [[1, 2, 3], [7]])
     it.step("succeed", 0)
     _expect(it.step("acknowledge"), [1, 3])
+
+
+@SCRIPTS.append
+def _a_rate_limit_pauses_for_at_most_an_hour(it: ScriptedReplica) -> None:
+    it.hold("ab")
+    it.start()
+    it.step("limit_rate", {"call": 0, "wait_s": 1e9})
+    _expect(it.step("start"), [[], 3600])

@@ -70,13 +70,18 @@ class World:
             self.run(_TICK_S)
         return self.now_s - began_at_s
 
-    def run_with_faults(self, seconds: int, keys: Sequence[str] = "abcdef" * 12) -> None:
+    def run_with_faults(
+        self, seconds: int, keys: Sequence[str] = "abcdef" * 12, *, names_causes: bool = False
+    ) -> None:
         """Publish to a few documents, while handlers fail or hang and the replicas suffer."""
         random = self.random
 
         def handler(attempt: Attempt) -> None:
             attempt.takes_s = random.choices([0.0625, 0.5, 12], [50, 10, 1])[0]
             attempt.outcome = "failed" if random.random() < 0.15 else "handled"
+            if names_causes and attempt.outcome == "failed":
+                attempt.outcome = random.choice(["failed", "rate limited", "permanent"])
+                attempt.retry_after_s = random.choice([0, 0.25, 4])
 
         self.handler = handler
         for _ in range(4 * seconds):

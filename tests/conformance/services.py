@@ -3,7 +3,7 @@
 Each language has a worker program with this protocol:
 
 - Its argument is a JSON object with `url`, `name` and the keys of `_DEFAULTS`. With `skips`, it
-  gives up after `maxAttempts`. With `decodes`, it reads the stream with a consumer of its own.
+  has a callback for giving up. With `decodes`, it reads the stream with a consumer of its own.
   `collection` is a string or a list. With `broken`, its handler always fails. With `stopsIfLost`,
   its callback for missed changes ends the worker. With `bson`, each step also has `bson_id` and
   `bson_document`, which it has converted back to canonical Extended JSON.
@@ -12,7 +12,8 @@ Each language has a worker program with this protocol:
 - The document directs the handler: it waits until the file `gate` exists, kills its process if the
   document has `kills`, and fails in the first `failures` attempts and while the file `outage`
   exists. With `unskippable`, giving up fails too. A batch does that for each change in turn, and is
-  handled as a whole or not at all. `takesMs` makes a call slow.
+  handled as a whole or not at all. `takesMs` makes a call slow. While the file `limit` exists, the
+  handler reports a rate limit with the time `retryAfterMs`, and `invalid` is a permanent failure.
 - It writes each new phase to standard error, as in `phase: running`.
 - It prints a line with the change for each step: `began`, `handled` or `skipped`. The replicas of
   a service append to one file, which therefore has the true order.

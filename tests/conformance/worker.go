@@ -5,6 +5,7 @@ import (
 	"context"
 	"encoding/json"
 	"errors"
+	"fmt"
 	"log"
 	"os"
 	"os/signal"
@@ -58,11 +59,14 @@ func report(step string, c mnc.Change, batch int) error {
 func handle(ctx context.Context, changes []mnc.Change) error {
 	for _, change := range changes {
 		var document struct {
-			Gate     string
-			Outage   string
-			Failures int
-			Kills    bool
-			TakesMs  time.Duration
+			Gate         string
+			Outage       string
+			Limit        string
+			Invalid      bool
+			RetryAfterMs time.Duration
+			Failures     int
+			Kills        bool
+			TakesMs      time.Duration
 		}
 		_ = json.Unmarshal(change.Document, &document) // a drop has none
 		must(0, report("began", change, len(changes)))
@@ -76,9 +80,14 @@ func handle(ctx context.Context, changes []mnc.Change) error {
 			must(0, ctx.Err())
 		}
 		_, noOutage := os.Stat(document.Outage)
+		_, noLimit := os.Stat(document.Limit)
 		switch fails := options.Broken || noOutage == nil || change.Attempt <= document.Failures; {
 		case document.Kills:
 			must(0, syscall.Kill(os.Getpid(), syscall.SIGKILL))
+		case noLimit == nil:
+			return fmt.Errorf("mail: %w", &mnc.RateLimitError{RetryAfter: document.RetryAfterMs * time.Millisecond})
+		case document.Invalid:
+			return fmt.Errorf("mail: %w", &mnc.PermanentError{Err: errors.New("the address is missing")})
 		case fails && change.Attempt == 2:
 			panic("the mail server is down")
 		case fails:

@@ -3,7 +3,7 @@ import { existsSync, writeSync } from "node:fs";
 import { setTimeout as sleep } from "node:timers/promises";
 import { jetstream } from "@nats-io/jetstream";
 import { connect } from "@nats-io/transport-node";
-import { WorkerState, decode, restoreChange, work } from "mnc-client";
+import { PermanentError, RateLimitError, WorkerState, decode, restoreChange, work } from "mnc-client";
 
 function report(step, change, batch = 1) {
   if (stores) change = restoreChange(JSON.stringify(change));
@@ -32,11 +32,13 @@ function report(step, change, batch = 1) {
 async function handle(argument, signal) {
   const changes = options.batchSize ? argument : [argument];
   for (const change of changes) {
-    const { gate, kills, outage, takesMs, failures = 0 } = change.document ?? {};
+    const { gate, kills, outage, limit, retryAfterMs, invalid, takesMs, failures = 0 } = change.document ?? {};
     report("began", change, changes.length);
     while (gate && !existsSync(gate)) await sleep(20, null, { signal });
     if (takesMs) await sleep(takesMs);
     if (kills) process.kill(process.pid, "SIGKILL");
+    if (limit && existsSync(limit)) throw new RateLimitError({ retryAfterMs });
+    if (invalid) throw new PermanentError("the address is missing");
     const isDown = broken || (outage && existsSync(outage));
     if (isDown || change.attempt <= failures) throw new Error("the mail server is down");
   }

@@ -45,6 +45,10 @@ def handle(argument):
         time.sleep(document.get("takesMs", 0) / 1000)
         if document.get("kills"):
             os.kill(os.getpid(), signal.SIGKILL)
+        if "limit" in document and Path(document["limit"]).exists():
+            raise mnc_client.RateLimitError(retry_after_s=document.get("retryAfterMs", 0) / 1000)
+        if document.get("invalid"):
+            raise mnc_client.PermanentError("the address is missing")
         is_down = "outage" in document and Path(document["outage"]).exists()
         if options["broken"] or is_down or change.attempt <= document.get("failures", 0):
             raise RuntimeError("the mail server is down")

@@ -68,7 +68,7 @@ spec:
         severity: warning
       annotations:
         summary: The worker {{ "{{" }} $labels.worker }} gives up changes
-        description: Changes have used up `max_attempts` in the last 30 minutes. The worker's log has their errors.
+        description: Changes have used up `max_attempts` or failed with `PermanentError` in the last 30 minutes. The worker's log has their errors.
         runbook_url: {{ $runbooks }}#mncworkergivesup
     - alert: MncAllInstancesDown
       expr: absent(up{job="mnc"} == 1)

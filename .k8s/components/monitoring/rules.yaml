@@ -35,8 +35,8 @@ groups:
       severity: warning
     annotations:
       summary: The worker {{ $labels.worker }} gives up changes
-      description: Changes have used up `max_attempts` in the last 30 minutes. The worker's log has their
-        errors.
+      description: Changes have used up `max_attempts` or failed with `PermanentError` in the last 30
+        minutes. The worker's log has their errors.
       runbook_url: docs/operations.md#mncworkergivesup
   - alert: MncAllInstancesDown
     expr: absent(up{job="mnc"} == 1)

@@ -1,4 +1,4 @@
-// The errors that callers handle, the errors of requests to JetStream, and warnings.
+// The errors that callers handle or throw, the errors of requests to JetStream, and warnings.
 
 import { inspect } from "node:util";
 
@@ -29,6 +29,38 @@ export class DamagedPayloadError extends Error {
 /** A message lacks the document or its id, because of the connector's settings. */
 export class NoDocumentError extends Error {
   name = "NoDocumentError";
+}
+
+/**
+ * Throw this in a worker's handler if the destination wants it to wait.
+ *
+ * The call uses no attempt. The whole replica starts no call for `retryAfterMs`, but at most for an
+ * hour, and then continues with the oldest change. Unless the time is a positive number, the pause
+ * grows like the backoff until a call succeeds.
+ */
+export class RateLimitError extends Error {
+  name = "RateLimitError";
+
+  /**
+   * @param {string | {retryAfterMs?: number, cause?: unknown}} [message] Or only the options.
+   * @param {{retryAfterMs?: number, cause?: unknown}} [options]
+   */
+  constructor(message, options) {
+    const hasMessage = typeof message === "string";
+    if (!hasMessage) options ??= message;
+    super(hasMessage ? message : "the destination has a rate limit", options);
+    this.retryAfterMs = options?.retryAfterMs;
+  }
+}
+
+/**
+ * Throw this in a worker's handler if no retry can help a change.
+ *
+ * The change goes to `onGiveUp` at once; without that option, the worker ends. A batch is first
+ * halved until the change is alone.
+ */
+export class PermanentError extends Error {
+  name = "PermanentError";
 }
 
 /** NATS is unavailable, or a reply was lost. Never reaches the caller: the request is retried. */

@@ -6,5 +6,5 @@ export { restoreChange } from "./src/stored.mjs";
 export { makeChange } from "./src/testing.mjs";
 export { WorkerState } from "./src/worker/state.mjs";
 export { work } from "./src/worker/work.mjs";
-export { ChangesLostError, DamagedPayloadError, HistoryIncompleteError, NoDocumentError, PermissionDeniedError } from "./src/errors.mjs";
+export { ChangesLostError, DamagedPayloadError, HistoryIncompleteError, NoDocumentError, PermanentError, PermissionDeniedError, RateLimitError } from "./src/errors.mjs";
 export { toId, toKey, toToken } from "./src/names.mjs";

@@ -14,7 +14,9 @@ from .errors import (
     DamagedPayloadError,
     HistoryIncompleteError,
     NoDocumentError,
+    PermanentError,
     PermissionDeniedError,
+    RateLimitError,
 )
 from .follower import follow
 from .large_payloads import read
@@ -35,9 +37,11 @@ __all__ = [
     "HistoryIncompleteError",
     "NoDocumentError",
     "Partitions",
+    "PermanentError",
     "PermissionDeniedError",
     "Position",
     "Publication",
+    "RateLimitError",
     "WorkerState",
     "changes",
     "decode",

@@ -1,4 +1,4 @@
-"""The errors that the client raises, and its logger."""
+"""The errors that the client raises, those that a worker's handler may raise, and the logger."""
 
 from __future__ import annotations
 
@@ -54,3 +54,33 @@ class MissingPayloadError(DamagedPayloadError, ObjectNotFoundError, BucketNotFou
 
     def __str__(self) -> str:
         return str(self.description)
+
+
+class RateLimitError(Exception):
+    """Raise this in a worker's handler if the destination wants it to wait.
+
+        raise RateLimitError(retry_after_s=30)
+
+    The call uses no attempt. The whole replica starts no call for that time, but at most for an
+    hour, and then continues with the oldest change. Unless the time is a positive number, or a
+    text with one, the pause grows like the backoff until a call succeeds.
+    """
+
+    retry_after_s: float | str | None = None
+
+    def __init__(
+        self,
+        message: str = "the destination has a rate limit",
+        *,
+        retry_after_s: float | str | None = None,
+    ) -> None:
+        super().__init__(message)
+        self.retry_after_s = retry_after_s
+
+
+class PermanentError(Exception):
+    """Raise this in a worker's handler if no retry can help a change.
+
+    The change goes to `on_give_up` at once; without that option, the worker ends. A batch is first
+    halved until the change is alone.
+    """

@@ -48,6 +48,8 @@ class Report(NamedTuple):
     """Whether the replica is known to read `mnc.workers.skip_note`."""
     slow_call: tuple[int, int] | None = None
     """The first sequence number and the size of a call that has outlasted its time."""
+    is_rate_limited: bool = False
+    """Whether a running replica pauses its calls, because the handler raises `RateLimitError`."""
     limit_s: int = 0
     """How long a change may wait for its batch and its call; 0 if that is short or unknown."""
     given_up: int = 0
@@ -86,8 +88,9 @@ class Report(NamedTuple):
             unsure=unsure,
             give_up_error=words.get("on_give_up", "") if failing else "",
             barrier=words.get("barrier", ""),
-            reads_skips="idle" in words,
+            reads_skips="idle" in words or "rate_limited" in words,
             slow_call=slow_call if is_live and consumer.may_hold(slow_call[0]) else None,
+            is_rate_limited=is_live and "rate_limited" in words and consumer.backlog > 0,
         )
 
     @classmethod
@@ -105,9 +108,15 @@ class Report(NamedTuple):
             barrier=max(it.barrier for it in reports),
             reads_skips=any(it.reads_skips for it in reports),
             slow_call=min((it.slow_call for it in reports if it.slow_call), default=None),
+            is_rate_limited=any(it.is_rate_limited for it in reports),
             limit_s=max(it.limit_s for it in reports),
             given_up=sum(it.given_up for it in reports),
         )
+
+    @property
+    def names_trouble(self) -> bool:
+        """Whether a replica says what holds the worker up."""
+        return bool(self.failing or self.slow_call or self.is_rate_limited)
 
     @property
     def failing_count(self) -> int:

@@ -1229,6 +1229,7 @@ def test_a_vendored_javascript_client_exports_exactly_the_public_api(tmp_path):
         *("ChangesLostError", "DamagedPayloadError", "HistoryIncompleteError", "NoDocumentError"),
         *("PermissionDeniedError", "decode", "follow", "followChanges", "read", "work"),
         *("toId", "toKey", "toToken", "WorkerState", "makeChange", "restoreChange"),
+        *("PermanentError", "RateLimitError"),
     ]
     program = f"""
         import assert from "node:assert/strict";

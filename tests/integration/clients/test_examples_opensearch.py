@@ -209,6 +209,8 @@ def test_a_partly_failed_bulk_request_loses_nothing_and_keeps_no_old_version(sho
     shop.proxy.overloaded = {"4", "50"}
     shop.start_worker()
     _wait(lambda: "rejected_execution_exception" in shop.worker.said, "the worker's own retries")
+    assert "is rate limited" in shop.worker.said
+    assert "splits" not in shop.worker.said
     shop.proxy.overloaded = set()
     shop.wait_until_equal(rejected=invalid)
     assert shop.search()[1] == set(invalid)

@@ -7,19 +7,22 @@ import pytest
 from generate.worker_model.core import Settings
 from generate.worker_model.failure_table import CALLS_PER_S, CELLS, FAILURE_S, TIMEOUT_S, Cell
 from generate.worker_model.world import World
+from tests.support.soak import variants
 
 _QUICK = {"full outage", "tenant times out"}
 
 
 def _param(names):
     is_quick = names[0] in _QUICK and names[1:] == ("concurrent", "trickle", "standby")
+    if "Error" in names[0] and names[2:] != ("backlog", "standby"):
+        return variants(names)[0]
     return pytest.param(*names, marks=() if is_quick else pytest.mark.slow)
 
 
 def _assert_attempts_mean_time(world):
     alone = defaultdict(list)
     for attempt in world.attempts:
-        if len(attempt.seqs) == 1:
+        if len(attempt.seqs) == 1 and attempt.outcome != "rate limited":
             alone[attempt.seqs[0]].append(attempt)
     for attempts in alone.values():
         assert len(attempts) <= world.settings.max_attempts
@@ -42,11 +45,22 @@ def _assert_outage_is_cheap(cell):
     assert len(handled) <= len(cell.published_at_s) / cell.world.settings.batch_size + 15
 
 
+def _assert_only_invalid_changes_are_given_up(cell):
+    world, invalid = cell.world, [*filter(cell.failure.affects, cell.published_at_s)]
+    world.finish()  # a serial worker needs longer for the backlog
+    assert sorted(world.seqs("given up")) == invalid
+    assert len(world.seqs("handled")) == len(cell.published_at_s) - len(invalid)
+    assert {it.number for it in world.attempts} == {1}
+    assert world.consumer.consumer_seq == len(world.consumer.keys)  # so there was no handover
+
+
 @pytest.mark.parametrize(("failure", "worker", "load", "replicas"), [*map(_param, CELLS)])
 def test_the_promises_hold(failure, worker, load, replicas):
     cell = Cell(failure, worker, load, replicas)
     _assert_attempts_mean_time(cell.world)
-    if failure == "full outage" or (failure, replicas) == ("broken replica", "alone"):
+    if cell.failure.outcome != "failed":
+        _assert_only_invalid_changes_are_given_up(cell)
+    elif failure == "full outage" or (failure, replicas) == ("broken replica", "alone"):
         _assert_outage_is_cheap(cell)
     elif failure == "broken replica":
         assert not cell.given_up

@@ -25,6 +25,7 @@ _CASES = {
     "a batch of one has outlasted deploys": ([_WINDOW | {"held": 1, "repeats": 9}], _UNKNOWN),
     "a batch hangs": ([_noted("slow=11 batch=10")], "any of the batch's.*timeout"),
     "a call is slow": ([_noted("slow=11 batch=1")], "sequence 11 hasn't returned"),
+    "the worker is rate limited": ([_noted("rate_limited=1")], "rate limited.*no change fails"),
     "all calls fail": ([_noted("11=E all_fail=1"), _noted()], _OUTAGE),
     "Python can't connect": ([_noted("11=ConnectionRefusedError")], _OUTAGE),
     "Node can't connect": ([_noted("11=ECONNREFUSED")], _OUTAGE),

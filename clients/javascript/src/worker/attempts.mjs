@@ -6,6 +6,7 @@ import { toMs } from "../delivery.mjs";
 import { describeError, warn, workLost } from "../errors.mjs";
 import { passBarrier } from "./barrier.mjs";
 import { callHandler, thrownBy } from "./calls.mjs";
+import { isPermanent, requestedWaitMs } from "./causes.mjs";
 import { SUSPECT_NOTE, markSuspects, toSuspectNote } from "./handover.mjs";
 import { errorType } from "./report.mjs";
 import { readSkips } from "./skips.mjs";
@@ -24,6 +25,7 @@ import { now, unless } from "./waiting.mjs";
 /** A call that takes longer isn't worth waiting for. */
 const SLOW_MS = 5000;
 const POLL_MS = 20;
+const LOG_RATE_LIMIT_MS = 10_000;
 
 /** The running calls of one partition. */
 export class Attempts {
@@ -138,7 +140,7 @@ export class Attempts {
    * @returns {Promise<Thrown | null>}
    */
   async #try(call, changes) {
-    const { name, acceptUnreadable, batchSize } = this.#options;
+    const { acceptUnreadable, batchSize } = this.#options;
     const [replica, { batch }] = [this.#replica, call];
     const [first] = batch;
     const unreadable = !acceptUnreadable && changes.find((it) => it.action === "unreadable");
@@ -154,24 +156,15 @@ export class Attempts {
       replica.longestSuccessMs = Math.max(replica.longestSuccessMs, now() - call.beganAtMs);
       return null;
     }
-    const nowMs = now();
-    this.#policy.fail(call, nowMs);
-    const delayMs = first.retryAtMs - nowMs;
-    const problem = describeError(thrown.error);
-    if (batch.length > 1) {
-      const [step, summary] = [delayMs > 0 ? "retries" : "splits", problem.split("\n")[0]];
-      warn(`the worker ${name} ${step} a failed batch of ${batch.length}: ${summary}`);
+    // `orderBy` isn't called again, so no pause would end its error.
+    const waitMs = thrown === unordered ? null : requestedWaitMs(thrown.error);
+    if (waitMs !== null) {
+      this.#limitRate(call, waitMs, thrown);
       return null;
     }
-    replica.state.failures++;
-    this.#failedSeq = first.seq;
-    replica.report.fail(this.#number, first.seq, first.key, errorType(thrown.error), nowMs);
     const hint = unreadable ? "; `acceptUnreadable` would pass it to the handler" : "";
-    warn(
-      `attempt ${first.attempts} of the worker ${name} at message ${first.seq} ` +
-        `failed${hint} (${first.describe()}): ${problem}`,
-    );
-    return thrown;
+    this.#countFailure(call, thrown, hint);
+    return batch.length > 1 ? null : thrown;
   }
 
   /**
@@ -183,10 +176,61 @@ export class Attempts {
     const window = this.#window;
     // Without a pin, a replica that stops still handles the message of its last pull.
     const isAllowed = window.isPinned ? window.mayStart(now()) : window.isLeased(now());
-    return isAllowed && window.holds(entry);
+    return isAllowed && window.holds(entry) && now() >= this.#policy.limitedUntilMs;
   }
 
   // --- failures ----------------------------------------------------------------------------------
+
+  /**
+   * Pause the replica. The changes stay in the window, also without a pin.
+   *
+   * @param {Call} call
+   * @param {number} waitMs
+   * @param {Thrown} thrown
+   */
+  #limitRate(call, waitMs, { error }) {
+    const [replica, nowMs] = [this.#replica, now()];
+    this.#policy.limitRate(call, waitMs, nowMs);
+    const untilMs = this.#policy.limitedUntilMs;
+    replica.report.limitRate(untilMs, nowMs);
+    if (untilMs >= replica.rateLimitLoggedUntilMs + LOG_RATE_LIMIT_MS) {
+      replica.rateLimitLoggedUntilMs = untilMs;
+      const [pauseS, [summary]] = [(untilMs - nowMs) / 1000, describeError(error).split("\n")];
+      const { name } = this.#options;
+      warn(`the worker ${name} is rate limited, and waits ${pauseS.toFixed(1)} s: ${summary}`);
+    }
+    // A window's changes are checked when they are returned.
+    if (!this.#window.isPinned) this.#endIfExpiring(call.batch[0], untilMs - nowMs);
+  }
+
+  /**
+   * @param {Call} call
+   * @param {Thrown} thrown
+   * @param {string} hint
+   */
+  #countFailure(call, { error }, hint) {
+    const [replica, { name }, { batch }] = [this.#replica, this.#options, call];
+    const [first, isFinal, nowMs] = [batch[0], isPermanent(error), now()];
+    if (isFinal) this.#policy.failPermanently(call, nowMs);
+    else this.#policy.fail(call, nowMs);
+    const problem = describeError(error);
+    if (batch.length > 1) {
+      const step = first.retryAtMs > nowMs ? "retries" : "splits";
+      warn(`the worker ${name} ${step} a failed batch of ${batch.length}: ${problem.split("\n")[0]}`);
+      return;
+    }
+    this.#failedSeq = first.seq;
+    if (isFinal) {
+      replica.report.failPermanently(this.#number, first.seq, nowMs);
+    } else {
+      replica.state.failures++;
+      replica.report.fail(this.#number, first.seq, first.key, errorType(error), nowMs);
+    }
+    warn(
+      `attempt ${first.attempts} of the worker ${name} at message ${first.seq} ` +
+        `failed${isFinal ? " permanently" : hint} (${first.describe()}): ${problem}`,
+    );
+  }
 
   /**
    * Retry a change that has failed alone, here or on another replica, or give up on it.
@@ -195,22 +239,31 @@ export class Attempts {
    * @param {Thrown} thrown
    */
   async #settle(entry, thrown) {
-    const window = this.#window;
-    const isLeaving = !!(await unless(this.#replica.stopping, this.#shouldLeave(entry)));
+    const [window, isFinal] = [this.#window, isPermanent(thrown.error)];
+    const isLeaving = !isFinal && !!(await unless(this.#replica.stopping, this.#shouldLeave(entry)));
     if (!window.holds(entry)) return;
     const delayMs = Math.max(entry.retryAtMs - now(), 0);
     if (isLeaving) this.#rest(window.isPinned ? 0 : delayMs);
-    if (this.#policy.givesUp(entry, { isLeaving })) {
+    if (isFinal || this.#policy.givesUp(entry, { isLeaving })) {
       const [change] = await this.#prepare([entry]); // without the handler's edits
       change.attempt = entry.attempts;
       return this.#giveUp(entry, change, thrown);
     }
-    // JetStream counts an expired message as acknowledged, so nobody else would notice.
+    this.#endIfExpiring(entry, delayMs);
+    if (!window.isPinned) window.drain(); // any replica may make the next attempt
+  }
+
+  /**
+   * JetStream counts an expired message as acknowledged, so nobody else would notice.
+   *
+   * @param {Entry} entry
+   * @param {number} delayMs
+   */
+  #endIfExpiring(entry, delayMs) {
     const ageMs = Date.now() + delayMs + 1000 - toMs(entry.message.timestampNanos);
     if (ageMs >= this.#group.streamState.maxAgeMs) {
       this.#replica.fail(workLost(`message ${entry.seq} expires before its next attempt`));
     }
-    if (!window.isPinned) window.drain(); // any replica may make the next attempt
   }
 
   /**

@@ -32,6 +32,11 @@ export class Entry {
   retryAtMs = 0;
   /** The size to which failures have cut the change's batch; 0 if they haven't. */
   splitSize = 0;
+  /**
+   * The size to which a PermanentError has cut the change's batch; 0 if none has. Unlike
+   * `splitSize`, it leaves the role as it is, so the halves wait for no pause.
+   */
+  searchSize = 0;
   /** How often the change's batch has failed without being split. */
   batchRetries = 0;
   /** How often the change has failed alone, on any replica. */
@@ -105,7 +110,8 @@ export class Entry {
 
   /** The largest batch that may contain the change. */
   get batchLimit() {
-    return this.suspicion ? 1 : this.splitSize || this.maxBatch;
+    const limit = this.suspicion ? 1 : this.splitSize || this.maxBatch;
+    return Math.min(limit, this.searchSize || limit);
   }
 
   describe() {

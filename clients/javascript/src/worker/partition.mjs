@@ -39,6 +39,8 @@ export class Partition {
   #pulledAtMs = 0;
   #renewedAtMs = 0;
   #syncedAtMs = 0;
+  /** The last sync before the shutdown. Without a pin, a paused replica doesn't pull. */
+  #heldAtMs = 0;
   #wasInterrupted = true;
   #absences = 0;
   /** @type {Message | undefined} */
@@ -148,7 +150,7 @@ export class Partition {
 
   #isFinished() {
     if (!this.#replica.stopping.aborted || this.attempts.running.size) return false;
-    const busyAtMs = Math.max(this.attempts.endedAtMs, this.#pulledAtMs);
+    const busyAtMs = Math.max(this.attempts.endedAtMs, this.#pulledAtMs, this.#heldAtMs);
     const isEmpty = !this.window.size && !this.#mayGetLateDeliveries();
     return isEmpty || now() > busyAtMs + this.#group.ackWaitMs;
   }
@@ -334,6 +336,7 @@ export class Partition {
     const { window, attempts } = this;
     const state = (this.state = reading.state);
     this.#syncedAtMs = now();
+    if (!this.#replica.stopping.aborted) this.#heldAtMs = this.#syncedAtMs;
     this.#wasInterrupted = false;
     const earlierMode = window.mode;
     const { disowned, recalled } = window.confirm(reading, this.#syncedAtMs);

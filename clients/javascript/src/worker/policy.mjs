@@ -7,6 +7,9 @@
 // 3. A failed batch is halved. But if a failed call succeeds unchanged, halving wasn't needed: the
 //    batches are joined again, and are retried whole for a while before the next split.
 // 4. A replica at which nothing succeeds leaves the changes to one that is waiting.
+//
+// These rules don't apply if the handler has named the cause. A *rate limit* only pauses the replica.
+// A *permanent* failure halves a batch at once, and is the last attempt of a single change.
 
 /** @import { Entry, Role } from "./entry.mjs" */
 /** @import { Window } from "./window.mjs" */
@@ -15,6 +18,8 @@
 export const MIN_REST_MS = 4000;
 const MAX_REST_MS = 64_000;
 const MAX_DOUBLINGS = 6;
+/** A rate limit's time may be in the wrong unit, which must neither spin nor stop a replica. */
+const [MIN_WAIT_MS, MAX_WAIT_MS] = [10, 3_600_000];
 const FAILURES_TO_PACE = 3;
 /** Their pauses add up to four times `retryDelayMs`. */
 const MAX_BATCH_RETRIES = 7;
@@ -65,6 +70,10 @@ export class Policy {
   maxRepeats = 1;
   /** How many retries go before new changes: one more for each that succeeds in a row. */
   retriesAhead = 1;
+  /** No call may start before this time, because of a rate limit. */
+  limitedUntilMs = -Infinity;
+  /** How many pauses since the last success were for a rate limit without a time. */
+  #untimedLimits = 0;
   /** @type {Streak | null} */
   #streak = null;
   #hasSucceeded = false;
@@ -105,6 +114,7 @@ export class Policy {
     const [first] = batch;
     this.#streak = null;
     this.#hasSucceeded = true;
+    this.#untimedLimits = 0;
     this.maxRepeats++;
     if (role === "retry") this.retriesAhead++;
     for (const entry of batch) entry.state = "done";
@@ -144,8 +154,15 @@ export class Policy {
     }
     window.noteFailure(batch[batch.length - 1]);
     if (batch.length > 1) return this.#failBatch(batch, nowMs);
-    const [entry] = batch;
     streak.attempts++;
+    this.#useAttempt(batch[0], nowMs);
+  }
+
+  /**
+   * @param {Entry} entry
+   * @param {number} nowMs
+   */
+  #useAttempt(entry, nowMs) {
     entry.failures++;
     entry.state = "failed";
     entry.splitSize = 1;
@@ -206,6 +223,41 @@ export class Policy {
     // Otherwise a replica with a wrong password would skip every change at `maxAttempts: 1`.
     const isSpared = isLeaving && !this.#hasSucceeded && entry.attempts === 1;
     return entry.failures >= this.#maxAttempts && !isSpared;
+  }
+
+  // --- causes that the handler names -------------------------------------------------------------
+
+  /**
+   * Pause all calls.
+   *
+   * @param {Call} call
+   * @param {number} waitMs 0 if the handler doesn't know for how long.
+   * @param {number} nowMs
+   */
+  limitRate({ beganAtMs }, waitMs, nowMs) {
+    if (waitMs) {
+      waitMs = Math.min(Math.max(waitMs, MIN_WAIT_MS), MAX_WAIT_MS);
+    } else {
+      // The calls that were running when a pause began belong to that pause.
+      if (beganAtMs >= this.limitedUntilMs) this.#untimedLimits++;
+      waitMs = this.backoffMs(this.#untimedLimits);
+    }
+    this.limitedUntilMs = Math.max(this.limitedUntilMs, nowMs + waitMs);
+  }
+
+  /**
+   * Halve a batch. A single change is to be given up next.
+   *
+   * @param {Call} call
+   * @param {number} nowMs
+   */
+  failPermanently({ window, batch }, nowMs) {
+    if (batch.length > 1) {
+      for (const entry of batch) entry.searchSize = Math.ceil(batch.length / 2);
+    } else {
+      window.noteFailure(batch[0]);
+      this.#useAttempt(batch[0], nowMs);
+    }
   }
 
   // --- while nothing succeeds --------------------------------------------------------------------

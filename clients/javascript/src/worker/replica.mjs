@@ -38,6 +38,8 @@ export class Replica {
   /** @type {Sharing} */
   sharing = new Sharing(this);
   longestSuccessMs = 0;
+  /** The end of the last pause that was logged. */
+  rateLimitLoggedUntilMs = -Infinity;
   /** @type {Set<Promise<unknown>>} */
   #tasks = new Set();
   /** @type {Thrown | undefined} */

@@ -1,12 +1,13 @@
 // Decides what a replica reports to operators, in the note `mnc.report`. Pure.
 //
-// A consumer's counters don't say which changes of a window fail. The note states three facts, and
+// A consumer's counters don't say which changes of a window fail. The note states four facts, and
 // leaves it to the operator whether the changes or their destination are at fault:
 //
 // 1. A change is *failing* from 15 seconds after it has first failed alone, until it is settled.
 // 2. It is *overtaken* if another call has succeeded between two of its failures.
 // 3. The replica is *idle* if no call has succeeded for 15 seconds. *All calls fail* if two documents
 //    that aren't overtaken have also failed since the last success.
+// 4. It is *rate limited* once its pauses span 15 seconds, and until it has had none for as long.
 
 export const REPORT_NOTE = "mnc.report";
 const RENEW_MS = 30_000;
@@ -55,6 +56,8 @@ export class Report {
   #idleFromMs = -Infinity;
   #hasEnded = false;
   #giveUpError = "";
+  #limitedFromMs = -Infinity;
+  #limitedUntilMs = -Infinity;
   /** @type {Set<string>} */
   #failedKeys = new Set();
   /** @type {Map<number, number>} By partition, since its last note. */
@@ -114,6 +117,40 @@ export class Report {
       isOvertaken,
     });
     if (!isOvertaken && this.#failedKeys.size < 2) this.#failedKeys.add(key);
+  }
+
+  /**
+   * Count a failure that is known to be the change's own, as if it had been overtaken.
+   *
+   * @param {number} partition
+   * @param {number} seq
+   * @param {number} nowMs
+   */
+  failPermanently(partition, seq, nowMs) {
+    this.#failures.set(seq, {
+      partition,
+      dueAtMs: nowMs + this.#lastingMs,
+      successes: this.#successes,
+      errorType: "PermanentError",
+      isOvertaken: true,
+    });
+  }
+
+  /**
+   * Count a pause for a rate limit.
+   *
+   * @param {number} untilMs
+   * @param {number} nowMs
+   */
+  limitRate(untilMs, nowMs) {
+    if (nowMs >= this.#limitedUntilMs + this.#lastingMs) this.#limitedFromMs = nowMs;
+    this.#limitedUntilMs = untilMs;
+  }
+
+  /** @param {number} nowMs */
+  #isRateLimited(nowMs) {
+    const isLasting = this.#limitedUntilMs >= this.#limitedFromMs + this.#lastingMs;
+    return isLasting && nowMs < this.#limitedUntilMs + this.#lastingMs;
   }
 
   /**
@@ -224,11 +261,12 @@ export class Report {
    * @param {View} view
    * @param {number} nowMs
    */
-  #trouble({ partition, slow, barrier }, nowMs) {
+  #trouble({ partition, unacknowledged, held, slow, barrier }, nowMs) {
     const due = [...this.#failures].filter(([, it]) => it.dueAtMs <= nowMs);
     const own = due.filter(([, it]) => it.partition === partition).sort(([a], [b]) => a - b);
     const words = own.length ? this.#failing(own, nowMs) : [];
     if (slow) words.push(`slow=${slow[0]} batch=${slow[1]}`);
+    if (this.#isRateLimited(nowMs) && unacknowledged && held) words.push("rate_limited=1");
     if (barrier && (due.length || slow)) words.push(`barrier=${toWord(barrier)}`);
     return words;
   }

@@ -20,7 +20,7 @@
 export class Scheduler {
   /** @type {Set<Call>} */
   running = new Set();
-  /** When a batch or a retry that `start` has held back is due. */
+  /** When a call that `start` has held back is due. */
   wakeAtMs = Infinity;
   #policy;
   #concurrency;
@@ -53,6 +53,7 @@ export class Scheduler {
     if (!windows.length) return [];
     const free = this.#concurrency - [...this.running].filter((it) => !it.isAtBarrier).length;
     if (free <= 0 || this.#recent(nowMs).some((it) => it.batch[0].suspicion)) return [];
+    if (!this.#isDue(this.#policy.limitedUntilMs, nowMs)) return [];
     const started = [];
     for (const { window, batch } of this.#batches(windows, nowMs)) {
       const { suspicion, role, isShared } = batch[0];
@@ -133,7 +134,7 @@ export class Scheduler {
     if (!window.isPinned) return window.nextBatch(nowMs, ["new", "part", "retry"]);
     const takesParts = window.mayHaveFailures && !this.#policy.isPacing && this.#mayRepeat(nowMs);
     const batch = window.nextBatch(nowMs, takesParts ? ["new", "part"] : ["new"]);
-    const isFilling = batch.length && batch.length < batch[0].batchLimit;
+    const isFilling = batch.length && batch.length < batch[0].batchLimit && !batch[0].searchSize;
     return isFilling && !this.#isDue(batch[0].receivedAtMs + this.#batchWaitMs, nowMs) ? [] : batch;
   }
 

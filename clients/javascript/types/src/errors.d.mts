@@ -14,6 +14,35 @@ export class DamagedPayloadError extends Error {
 /** A message lacks the document or its id, because of the connector's settings. */
 export class NoDocumentError extends Error {
 }
+/**
+ * Throw this in a worker's handler if the destination wants it to wait.
+ *
+ * The call uses no attempt. The whole replica starts no call for `retryAfterMs`, but at most for an
+ * hour, and then continues with the oldest change. Unless the time is a positive number, the pause
+ * grows like the backoff until a call succeeds.
+ */
+export class RateLimitError extends Error {
+    /**
+     * @param {string | {retryAfterMs?: number, cause?: unknown}} [message] Or only the options.
+     * @param {{retryAfterMs?: number, cause?: unknown}} [options]
+     */
+    constructor(message?: string | {
+        retryAfterMs?: number;
+        cause?: unknown;
+    }, options?: {
+        retryAfterMs?: number;
+        cause?: unknown;
+    });
+    retryAfterMs: number | undefined;
+}
+/**
+ * Throw this in a worker's handler if no retry can help a change.
+ *
+ * The change goes to `onGiveUp` at once; without that option, the worker ends. A batch is first
+ * halved until the change is alone.
+ */
+export class PermanentError extends Error {
+}
 /** NATS is unavailable, or a reply was lost. Never reaches the caller: the request is retried. */
 export class UnavailableError extends Error {
 }

@@ -39,6 +39,9 @@ class Entry:
     retry_at_s: float = 0
     split_size: int = 0
     """The size to which failures have cut the change's batch; 0 if they haven't."""
+    search_size: int = 0
+    """The size to which a PermanentError has cut the change's batch; 0 if none has. Unlike
+    `split_size`, it leaves the role as it is, so the halves wait for no pause."""
     batch_retries: int = 0
     """How often the change's batch has failed without being split."""
     failures: int = 0
@@ -76,7 +79,8 @@ class Entry:
     @property
     def batch_limit(self) -> int:
         """The largest batch that may contain the change."""
-        return 1 if self.suspicion else self.split_size or self.max_batch
+        limit = 1 if self.suspicion else self.split_size or self.max_batch
+        return min(limit, self.search_size) if self.search_size else limit
 
     def describe(self) -> str:
         document = f", document {self.change.key}" if self.change.key else ""

@@ -38,6 +38,11 @@ export class Entry {
     retryAtMs: number;
     /** The size to which failures have cut the change's batch; 0 if they haven't. */
     splitSize: number;
+    /**
+     * The size to which a PermanentError has cut the change's batch; 0 if none has. Unlike
+     * `splitSize`, it leaves the role as it is, so the halves wait for no pause.
+     */
+    searchSize: number;
     /** How often the change's batch has failed without being split. */
     batchRetries: number;
     /** How often the change has failed alone, on any replica. */

@@ -18,7 +18,7 @@
  * @property {number} [maxAttempts] After so many attempts, `work` throws the handler's error, and
  *   the change stays. The default is unlimited.
  * @property {(change: DeliveredChange<Document>, error: unknown) => unknown} [onGiveUp] Called after
- *   `maxAttempts` instead. If it returns, the change is skipped.
+ *   `maxAttempts` or a PermanentError instead. If it returns, the change is skipped.
  * @property {(error: ChangesLostError) => unknown} [onLost] Called when the worker has missed
  *   changes. If it throws, the worker ends.
  * @property {boolean} [acceptUnreadable] Pass `unreadable` changes to the handler, instead of
@@ -122,7 +122,7 @@ export type WorkOptions<Document = Record<string, any>> = {
     maxAttempts?: number | undefined;
     /**
      * Called after
-     * `maxAttempts` instead. If it returns, the change is skipped.
+     * `maxAttempts` or a PermanentError instead. If it returns, the change is skipped.
      */
     onGiveUp?: ((change: DeliveredChange<Document>, error: unknown) => unknown) | undefined;
     /**

@@ -11,6 +11,10 @@ export class Policy {
     constructor(retryDelayMs: number, maxAttempts: number);
     /** How many calls may run at once for changes that have failed. */
     maxRepeats: number;
+    /** How many retries go before new changes: one more for each that succeeds in a row. */
+    retriesAhead: number;
+    /** No call may start before this time, because of a rate limit. */
+    limitedUntilMs: number;
     /** @param {number} failures */
     backoffMs(failures: number): number;
     /**
@@ -47,6 +51,21 @@ export class Policy {
     givesUp(entry: Entry, { isLeaving }: {
         isLeaving: boolean;
     }): boolean;
+    /**
+     * Pause all calls.
+     *
+     * @param {Call} call
+     * @param {number} waitMs 0 if the handler doesn't know for how long.
+     * @param {number} nowMs
+     */
+    limitRate({ beganAtMs }: Call, waitMs: number, nowMs: number): void;
+    /**
+     * Halve a batch. A single change is to be given up next.
+     *
+     * @param {Call} call
+     * @param {number} nowMs
+     */
+    failPermanently({ window, batch }: Call, nowMs: number): void;
     /** With `maxAttempts: 1`, there is no retry for which a pause could save a change. */
     get isPacing(): boolean;
     /**

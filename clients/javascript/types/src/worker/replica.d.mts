@@ -18,6 +18,8 @@ export class Replica {
     /** @type {Sharing} */
     sharing: Sharing;
     longestSuccessMs: number;
+    /** The end of the last pause that was logged. */
+    rateLimitLoggedUntilMs: number;
     options: Options;
     state: WorkerState;
     group: Group;

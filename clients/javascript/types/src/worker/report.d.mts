@@ -30,6 +30,21 @@ export class Report {
      */
     fail(partition: number, seq: number, key: string, errorType: string, nowMs: number): void;
     /**
+     * Count a failure that is known to be the change's own, as if it had been overtaken.
+     *
+     * @param {number} partition
+     * @param {number} seq
+     * @param {number} nowMs
+     */
+    failPermanently(partition: number, seq: number, nowMs: number): void;
+    /**
+     * Count a pause for a rate limit.
+     *
+     * @param {number} untilMs
+     * @param {number} nowMs
+     */
+    limitRate(untilMs: number, nowMs: number): void;
+    /**
      * Keep counting the changes that the previous replica has reported.
      *
      * @param {number} partition

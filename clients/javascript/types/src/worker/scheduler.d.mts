@@ -17,7 +17,7 @@ export class Scheduler {
     constructor(policy: Policy, concurrency: number, batchWaitMs: number, ackWaitMs: number);
     /** @type {Set<Call>} */
     running: Set<Call>;
-    /** When a batch or a retry that `start` has held back is due. */
+    /** When a call that `start` has held back is due. */
     wakeAtMs: number;
     /**
      * Return as many new calls as the order and the policy allow.

@@ -38,10 +38,6 @@ export class Window {
     /** @type {Map<number, Entry>} */
     entries: Map<number, Entry>;
     sizeBytes: number;
-    /** Spares a healthy worker the search for failed changes. */
-    mayHaveFailures: boolean;
-    /** @type {"collecting" | "complete" | "draining" | "reclaiming"} */
-    mode: "collecting" | "complete" | "draining" | "reclaiming";
     /** Whether the consumer may deliver several messages at once, to its pinned replica. */
     isPinned: boolean;
     /** The id for the next pull. */
@@ -50,6 +46,20 @@ export class Window {
     consumerSeq: number;
     get size(): number;
     list(): Entry[];
+    /** Only this class changes the mode. docs/worker-design.md lists the transitions. */
+    get mode(): "complete" | "collecting" | "draining" | "reclaiming";
+    /**
+     * Whether this replica has the pin, or still works on a window whose pin has lapsed.
+     *
+     * Only a delivery brings a new pin, and none comes if the window holds the whole backlog.
+     */
+    get hasPartition(): boolean;
+    /** Start no more calls, so that the messages can go back to JetStream. */
+    drain(): void;
+    /** Drain, and let the pin lapse, so that another replica gets the partition. */
+    leave(): void;
+    /** Note that the consumer has rejected the pin, and may therefore have a new leader. */
+    losePin(): void;
     /** @param {Entry} entry */
     receive(entry: Entry): void;
     /**
@@ -86,7 +96,17 @@ export class Window {
      * @param {number} nowMs
      */
     reclaim(nowMs: number): boolean;
-    /** Return the failed changes that wait for nothing but their backoff; none without a pin. */
+    /**
+     * Call this for the newest of the entries that have lost the role `new`.
+     *
+     * @param {Entry} entry
+     */
+    noteFailure({ seq }: Entry): void;
+    get mayHaveFailures(): boolean;
+    /**
+     * Return the failed changes that wait for nothing but their backoff, if `mayStart`. There are none
+     * without a pin.
+     */
     failedHeads(): Entry[];
     /**
      * Return the oldest changes with these roles that one call may take, if `mayStart`.
