@@ -91,7 +91,7 @@ def dismiss(
     for namespace in sorted(named - {it.namespace for it in dismissed}):
         tell(
             f"{settings.key_of(namespace)} has no recorded loss; `mnc check` lists the recorded "
-            "losses"
+            "losses, and --fields dismisses a report about a field"
         )
     if not (dismissed or named):
         tell("there is no such recorded loss")

@@ -66,6 +66,11 @@ def test_a_rename_during_a_deploy_is_reported_until_it_is_dismissed(deploy, tmp_
         "field": "ssn",
     }
     assert _wait_for_reports(deployment.start_ready(), "guests")["guests"] == reports["guests"]
+    checked = deployment.run("check", "--timeout", "60").stdout
+    assert "\tguests: " in checked
+    assert "which now have taxId" in checked
+    assert deployment.run("dismiss", "--all", "--fields").returncode == 0
+    assert "ssn" not in deployment.run("check", "--timeout", "60").stdout
 
 
 def test_check_and_the_service_agree_that_a_first_match_or_a_dismissal_settles_a_rare_field(deploy):
