@@ -1,12 +1,14 @@
 """Sphinx's settings for the documentation site, which `.scripts/site` builds.
 
-The site consists of the manual's Markdown files, unchanged. The README's section "Manual"
+The site consists of the manual's Markdown files, unchanged. The manual's index
 determines the groups and the order of the menu.
 """
 
 from __future__ import annotations
 
 import re
+from pathlib import Path
+from posixpath import normpath
 from typing import Any
 
 from sphinx.application import Sphinx
@@ -28,15 +30,21 @@ html_copy_source = False
 html_show_sphinx = False
 html_use_index = False
 
+_INDEX = "docs/index"
 
-def _add_menu(_app: Sphinx, page: str, source: list[str]) -> None:
+
+def _add_menu(app: Sphinx, page: str, source: list[str]) -> None:
     if page != root_doc:
         return
-    manual = source[0].partition("\n## Manual\n")[2].partition("\n## ")[0]
-    for group in manual.split("\n### ")[1:]:
-        caption = ":caption: " + group.partition("\n")[0]
-        pages = re.findall(r"\]\(([\w/-]+)\.md\)", group)
-        source[0] += "\n".join(["\n```{toctree}", ":hidden:", caption, "", *pages, "```\n"])
+    index = (Path(app.srcdir) / f"{_INDEX}.md").read_text()
+    source[0] += _toctree([_INDEX])
+    for group in index.split("\n## ")[1:]:
+        pages = [normpath(f"docs/{it}") for it in re.findall(r"\]\(([\w./-]+)\.md\)", group)]
+        source[0] += _toctree(pages, ":caption: " + group.partition("\n")[0])
+
+
+def _toctree(pages: list[str], *options: str) -> str:
+    return "\n".join(["\n```{toctree}", ":hidden:", *options, "", *pages, "```\n"])
 
 
 def setup(app: Sphinx) -> dict[str, Any]:

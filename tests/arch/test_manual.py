@@ -89,11 +89,11 @@ def test_manual_links_that_any_version_has_printed_still_work():
     assert printed - set(recorded) == set()
 
 
-def test_the_readme_lists_each_manual_page_exactly_once():
-    """The menu of the documentation site is generated from the README's list."""
-    manual = (_ROOT / "README.md").read_text().partition("\n## Manual\n")[2].partition("\n## ")[0]
-    listed = re.findall(r"\]\(([\w/-]+\.md)\)", manual.partition("\n### ")[2])
-    assert sorted(_ROOT / name for name in ("README.md", *listed)) == sorted(_PAGES)
+def test_the_index_lists_each_manual_page_exactly_once():
+    """The menu of the documentation site is generated from that list."""
+    index = FOLDER / "index.md"
+    listed = re.findall(r"\]\(([\w./-]+\.md)\)", index.read_text())
+    assert sorted([index, *((FOLDER / name).resolve() for name in listed)]) == sorted(_PAGES)
 
 
 def test_troubleshooting_quotes_real_error_messages():

@@ -434,7 +434,9 @@ def test_the_example_workers_in_the_manual_and_the_readmes_handle_a_change(
         tag = language.replace("javascript", "js")
         source = manual.partition(f"```{tag}\n")[2].partition("```")[0]
         assert source in (_ROOT / "clients" / language / "README.md").read_text()
-        assert language != "python" or source in (_ROOT / "README.md").read_text()
+        if language == "python":
+            excerpt = (_ROOT / "README.md").read_text().partition("```python\n")[2]
+            assert [it for it in excerpt.partition("```")[0].split("\n") if it not in source] == []
         source = source.replace("nats://127.0.0.1:4222", unlinked.nats.url)
         command, output = install_program(drivers, language, "mailer", source), tmp_path / language
         with output.open("wb") as file, subprocess.Popen(command, stdout=file) as run:

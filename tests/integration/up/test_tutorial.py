@@ -1,4 +1,4 @@
-"""The tutorial's commands, typed into one shell beside the demo, print what the page shows."""
+"""The commands of the tutorial and the README, typed into a shell beside the demo, work."""
 
 import os
 import pty
@@ -9,9 +9,11 @@ import subprocess
 import sys
 import time
 from contextlib import closing, suppress
+from itertools import count
 from pathlib import Path
 
 import pytest
+from pymongo import MongoClient
 from tests.support.forked import ForkedProcess
 from tests.support.waiting import wait_until
 
@@ -114,15 +116,19 @@ def demo(tmp_path):
         process.wait(_TIMEOUT_S)
 
 
-def test_each_step_prints_what_the_tutorial_shows(demo, tmp_path):
-    """The test runs the commands of docs/tutorial.md in one shell, as a new user would."""
+def _with_ports(page, demo, *http_ports):
+    """Return a page with the ports of the demo's servers, and free ones instead of `http_ports`."""
     ports = {
         "27017": re.search(r"mongodb://127.0.0.1:(\d+)", demo)[1],
         "4222": re.search(r"nats://127.0.0.1:(\d+)", demo)[1],
-        **{port: str(free_port()) for port in ("3001", "3002", "3003")},
+        **{port: str(free_port()) for port in http_ports},
     }
-    page = (_ROOT / "docs" / "tutorial.md").read_text()
-    page = re.sub(rf"\b({'|'.join(ports)})\b", lambda it: ports[it[0]], page)
+    return re.sub(rf"\b({'|'.join(ports)})\b", lambda it: ports[it[0]], page)
+
+
+def test_each_step_prints_what_the_tutorial_shows(demo, tmp_path):
+    """The test runs the commands of docs/tutorial.md in one shell, as a new user would."""
+    page = _with_ports((_ROOT / "docs" / "tutorial.md").read_text(), demo, "3001", "3002", "3003")
     (start, addresses), *steps = _STEP.findall(page)
     assert 1 + sum(bool(shown) for _, shown in steps) == page.count("```text")
     assert start == ".scripts/run\n"
@@ -137,3 +143,30 @@ def test_each_step_prints_what_the_tutorial_shows(demo, tmp_path):
                     break
                 assert commands.startswith(_OBSERVATIONS), f"{commands}\n{output}"
                 assert time.monotonic() < deadline, f"{commands}\n{output}"
+
+
+def test_the_readmes_three_instances_survive_a_kill_and_give_way_to_a_single_one(demo, tmp_path):
+    """The demo has the README's stream and cluster name, so the test uses others."""
+    section = (_ROOT / "README.md").read_text().partition("## Use your own data")[2]
+    page = _with_ports(f"{section}HTTP_PORT=3000", demo, "3000", "3001", "3002")
+    page = page.replace("replicaSet=rs0", "replicaSet=mnc").replace("NAME=cs", "NAME=own")
+    _, settings, cluster, single = re.findall(r"```sh\n(.*?)```", page, re.DOTALL)
+    others = f"export RAFT_CLUSTER_NAME=own HTTP_HOST=127.0.0.1 {page.splitlines()[-1]}\n"
+    uri, changes = re.search(r'MONGO_URI="(.*?)"', settings)[1], count(1)
+
+    def publishes_a_change_of_each_collection():
+        with MongoClient(uri) as client:
+            for name in ("users", "movies"):
+                client.test[name].insert_one({})
+        tail, events = "mnc tail --from start --until-now --json | wc -l\n", 2 * next(changes)
+        wait_until(
+            lambda: str(events) in terminal.run(tail).split(), timeout_s=_TIMEOUT_S, what="events"
+        )
+
+    with closing(_Terminal(tmp_path)) as terminal:
+        output = terminal.run(f". .venv/bin/activate\n{settings}{others}{cluster}")
+        assert "FAILED" not in output, output
+        assert re.search(r"curl .* # (.*)", cluster)[1] in output
+        publishes_a_change_of_each_collection()
+        assert "FAILED" not in terminal.run(single)
+        publishes_a_change_of_each_collection()

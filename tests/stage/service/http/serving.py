@@ -8,6 +8,7 @@ import httpx
 import trio
 from tests.support.http_client import HTTP_OPTIONS
 
+from mnc import __version__
 from mnc.errors import SourceUnavailableError
 from mnc.service.http.app import build_app
 from mnc.service.http.server import bind, serve
@@ -30,7 +31,7 @@ def _both_up():
 
 
 SINGLE = {
-    "version": "0.1.0",
+    "version": __version__,
     "uptime_s": 60.0,
     "database": "shop",
     "stream": "cs",
