@@ -15,7 +15,7 @@ from mnc.telemetry.status import Status
 
 _CODE = re.compile(
     r"`[^`]+`|--from start --until-now --id ID|'?\{\".*?\}'?|ObjectId\(.*?\)"
-    r"|--[a-z-]+|\b[A-Z]+(?:_[A-Z]+)+\b|DATABASE\.NAME|\*+|(?<= )/[a-z]+"
+    r"|--[a-z-]+|\b[A-Z]+(?:_[A-Z]+)+\b|DATABASE\.NAME|'\S*\*\S*'|\*+|(?<= )/[a-z]+"
 )
 """What a help text means literally: options, settings, JSON, wildcards and HTTP paths."""
 
