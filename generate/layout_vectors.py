@@ -8,10 +8,11 @@ is spelled differently from its own. The expected values come from `mnc.workers.
     pattern, count          `mnc.filter` and `mnc.count` of a worker with partitions, or "" and 0
     consumers               the filters of the first and of the last partition's consumer
     events                  events, and whether each reaches the partition that has its document
+    history                 only if the marker has one: what `PartitionHistory` has in the clients
 """
 
 import json
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from mnc.encode.document_id import encode_document_id
@@ -19,6 +20,7 @@ from mnc.encode.headers import KEY_HEADER, decode_headers
 from mnc.encode.subject import NO_DOCUMENT, SubjectTemplate, common_events, marker_subject
 from mnc.model import Namespace, StoredOperation, StreamSeq
 from mnc.nats.connection.stream_api import StreamMessage
+from mnc.nats.markers.partition_history import PartitionHistory, Partitioning
 from mnc.workers.layout import Layout, layouts_in
 
 _DEFAULT: Final = SubjectTemplate().text
@@ -80,6 +82,9 @@ _EVENTS: Final[tuple[tuple[str, StoredOperation, str], ...]] = (
 )
 """The template, if the event predates the marker's template, then the operation and the id."""
 
+_HISTORIES: Final = (("8",), ("8", "16"), ("8", "16", "8"), ("8:key", "8:to", "8:key", "8", ""))
+"""The arguments of `{partition:…}` that a collection has had in turn, for ten events each."""
+
 
 def records() -> Iterator[Mapping[str, object]]:
     """Yield markers, each with the layout that a client has to derive from it."""
@@ -90,6 +95,32 @@ def records() -> Iterator[Mapping[str, object]]:
         yield _record(text, text, _Source())
     for text in (_DEFAULT, _PARTITIONED):
         yield _record(f"{text} with an old marker", text, _Source(), is_old=True)
+    yield from map(_record_with_history, _HISTORIES)
+
+
+def _record_with_history(arguments: Sequence[str]) -> Mapping[str, object]:
+    texts = [
+        "{stream}.{collection}.{operation}" + (it and f".{{partition:{it}}}") for it in arguments
+    ]
+    *former, present = (
+        Partitioning.of_events(it.matching("cs", "users"), it.partition_settings)
+        for it in map(SubjectTemplate, texts)
+    )
+    history = PartitionHistory(3)
+    for number, ended in enumerate(former, 1):
+        history = history.ending(ended, 10 * number, 1.8e9 + number)
+    record, keyed = _record(f"after {arguments}", texts[-1], _Source()), history.last_keyed
+    marker = json.loads(str(record["data"])) | {"partitionHistory": history.write()}
+    return {
+        **record,
+        "data": json.dumps(marker, separators=(",", ":")),
+        "history": {
+            "sinceSeq": history.since_seq,
+            "othersUntilSeq": history.others_until(present),
+            "keyedUntilSeq": keyed.until_seq if keyed else 0,
+            "keyedField": keyed.partitioning.field if keyed else "",
+        },
+    }
 
 
 def _record(name: str, text: str, source: _Source, *, is_old: bool = False) -> Mapping[str, object]:

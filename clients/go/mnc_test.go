@@ -78,10 +78,20 @@ func TestLayouts(t *testing.T) {
 			Headers map[string]string
 			Fits    bool
 		}
+		History *struct {
+			SinceSeq, OthersUntilSeq, KeyedUntilSeq uint64
+			KeyedField                              string
+		}
 	}
 	for _, it := range readVectors[vector](t, "layouts") {
 		found := publicationIn(&message{reply: &nats.Msg{Subject: it.Subject, Data: []byte(it.Data)}}, it.Stream)
-		p := found.partitions
+		p, history := found.partitions, partitionHistory{}
+		if h := it.History; h != nil {
+			history = partitionHistory{true, h.SinceSeq, h.OthersUntilSeq, h.KeyedUntilSeq, h.KeyedField}
+		}
+		if found.history != history {
+			t.Errorf("%s has the history %+v", it.Name, found.history)
+		}
 		if found.subject != it.Filter || p.pattern != it.Pattern || p.count != it.Count {
 			t.Errorf("%s has the filter %s and the partitions %+v", it.Name, found.subject, p)
 			continue

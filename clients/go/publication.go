@@ -28,6 +28,43 @@ type publication struct {
 	omitsDocuments bool       // whether an update may lack a document that exists
 	partitions     partitions // the zero value if there are none, or the marker doesn't name them
 	exactSubject   string     // the filter for the present events, if subject may match other collections too
+	history        partitionHistory
+}
+
+// partitionHistory is what a marker says about the partitions of earlier events. A sequence number
+// of 0 is none.
+type partitionHistory struct {
+	exists         bool   // false if the collection isn't known to have had partitions, or if mnc is older than 0.5
+	sinceSeq       uint64 // the events up to this one may have any partitions
+	othersUntilSeq uint64 // the last event that was published with other partitions than the present ones
+	keyedUntilSeq  uint64 // the last event of former partitions by a field
+	keyedField     string // the PATH of those partitions
+}
+
+type notedHistory struct {
+	Since  uint64
+	Former []struct {
+		Filter, Field string
+		Count         int
+		Until         uint64
+	}
+}
+
+// beside returns the history from the view of the present partitions. n may be nil.
+func (n *notedHistory) beside(present partitions) (h partitionHistory) {
+	if n == nil {
+		return h
+	}
+	h.exists, h.sinceSeq = true, n.Since
+	for _, it := range n.Former {
+		if (partitions{it.Filter, it.Count, it.Field}) != present || present.count == 0 {
+			h.othersUntilSeq = max(h.othersUntilSeq, it.Until)
+		}
+		if it.Field != "" && it.Until > h.keyedUntilSeq {
+			h.keyedUntilSeq, h.keyedField = it.Until, it.Field
+		}
+	}
+	return h
 }
 
 // isForeign says whether a message on the subject belongs to another collection. p may be nil.
@@ -87,6 +124,7 @@ func publicationIn(marker *message, stream string) *publication {
 	var fields struct {
 		Events, Database string
 		Previous         *int64
+		PartitionHistory *notedHistory
 		Settings         struct {
 			FullDocument, Payload     string
 			Partitions, KeyPartitions struct {
@@ -106,6 +144,7 @@ func publicationIn(marker *message, stream string) *publication {
 		tokens[p.Token] = "{partition}"
 		found.partitions = partitions{trailingWildcards.ReplaceAllString(strings.Join(tokens, "."), ".>"), p.Count, p.Field}
 	}
+	found.history = fields.PartitionHistory.beside(found.partitions)
 	// A marker keeps its subject when the default database changes, but the events don't.
 	_, shortName, _ := strings.Cut(name, "%2E")
 	for _, each := range []string{name, shortName, toName(fields.Database) + "%2E" + name} {

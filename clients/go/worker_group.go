@@ -1,7 +1,8 @@
 // Sets up the durable consumers that a worker's replicas share, and keeps them suitable.
 //
 // The first consumer has the worker's name, and its configuration fixes the start and the partitions
-// for all replicas.
+// for all replicas. A worker with partitions always starts after the last event that was published
+// with other partitions. Once such an event lies after its start, it may miss changes, and has to end.
 
 package mnc
 
@@ -38,7 +39,7 @@ type description struct {
 type markers struct {
 	readAt       time.Time
 	readAtSeq    int64
-	keyed        []*publication          // those with partitions by a field
+	keyed        []*publication          // those that have or had partitions by a field
 	publications map[string]*publication // of the collections that the worker names, if they have markers
 	lookedUp     sync.Map                // the *publication of other collections, which may be nil
 }
@@ -55,6 +56,7 @@ type group struct {
 	consumers         []*durable
 	description       atomic.Pointer[description]
 	partitionsWarning sync.Once
+	keyWarning        sync.Once
 }
 
 func newGroup(options *workerOptions) *group {
@@ -106,11 +108,30 @@ func (g *group) publication() *publication {
 	return g.description.Load().publications[g.options.selection.text]
 }
 
-// lacksKey says whether an event could be overtaken, because it predates the present order key.
+// admits returns false if an event, or one between the start and it, has other partitions.
+func (g *group) admits(event *message) bool {
+	if text := event.header("Mnc-Other-Partitions"); text != "" && g.partitions.count > 1 {
+		if othersSeq, _ := strconv.ParseUint(text, 10, 64); othersSeq >= g.startSeq {
+			return false
+		}
+	}
+	return g.partitions.fit(event)
+}
+
+// lacksKey says whether an event could be overtaken, because it has another order key or none.
 func (g *group) lacksKey(event *message) bool {
 	return g.options.Concurrency > 1 && slices.ContainsFunc(g.description.Load().keyed, func(p *publication) bool {
-		return p.partitions.field != event.header("Mnc-Key-Field") && covers(p.subject, event.Subject())
+		field := cmp.Or(p.partitions.field, g.lostKey(p))
+		return field != "" && field != event.header("Mnc-Key-Field") && covers(p.subject, event.Subject())
 	})
+}
+
+// lostKey returns the field by which this worker ordered, if the subject no longer has any.
+func (g *group) lostKey(known *publication) string {
+	if known.partitions.field != "" || g.startSeq > known.history.keyedUntilSeq {
+		return ""
+	}
+	return known.history.keyedField
 }
 
 // ends returns how far an idle consumer has got, and the last event that it must have delivered. A
@@ -184,7 +205,7 @@ func (g *group) readMarkers(ctx context.Context, a *api, state *streamState) (*m
 			if found != nil {
 				read.publications[name] = found
 			}
-			if found != nil && found.partitions.field != "" {
+			if found != nil && cmp.Or(found.partitions.field, found.history.keyedField) != "" {
 				read.keyed = append(read.keyed, found)
 			}
 		}
@@ -259,6 +280,9 @@ func (g *group) tryJoin(ctx context.Context, a *api) ([]*consumerState, error) {
 		g.floorSeq = g.stream().State.LastSeq
 	}
 	g.startSeq, g.ackWait = max(first.config.OptStartSeq, 1), first.config.AckWait
+	if err := g.passRemovedEvents(ctx, a); err != nil {
+		return nil, err
+	}
 	g.consumers = make([]*durable, g.partitions.count)
 	states := make([]*consumerState, g.partitions.count)
 	for number := range states {
@@ -271,6 +295,23 @@ func (g *group) tryJoin(ctx context.Context, a *api) ([]*consumerState, error) {
 		_, err = g.consumers[0].note(ctx, a, orderNote, func(*consumerState) string { return g.order() })
 	}
 	return states, err
+}
+
+// passRemovedEvents moves the start past other partitions from before the worker, if their events are gone.
+func (g *group) passRemovedEvents(ctx context.Context, a *api) error {
+	known := g.publication()
+	if known == nil {
+		return nil
+	}
+	othersSeq := known.history.othersUntilSeq
+	if othersSeq < g.startSeq || int64(othersSeq) > g.floorSeq {
+		return nil
+	}
+	first, err := a.firstAfter(ctx, known.subject, int64(g.startSeq)-1)
+	if err == nil && (first == nil || first.seq > int64(othersSeq)) {
+		g.startSeq = othersSeq + 1
+	}
+	return err
 }
 
 // checkFit fails if an operator has to adapt the worker to these options.
@@ -307,6 +348,9 @@ func (g *group) createFirst(ctx context.Context, a *api) (*consumerState, error)
 	}
 	if g.floorSeq = g.stream().State.LastSeq; g.startSeq > uint64(g.floorSeq)+1 {
 		return nil, fmt.Errorf("the start is beyond the stream's last sequence %d", g.floorSeq)
+	}
+	if err := g.passRemovedEvents(ctx, a); err != nil {
+		return nil, err
 	}
 	if g.partitions, err = g.choosePartitions(ctx, a); err != nil {
 		return nil, err
@@ -361,7 +405,10 @@ func (g *group) choosePartitions(ctx context.Context, a *api) (partitions, error
 			return partitions{}, cmp.Or(err, errUnpublished)
 		}
 		return partitions{pattern: defaults[0], count: 1}, nil
-	case known.partitions.count > 0 && g.options.OrderBy == nil:
+	case known.partitions.count > 0 && g.options.OrderBy == nil && g.startSeq > known.history.othersUntilSeq:
+		if known.history.exists && g.startSeq > known.history.sinceSeq {
+			return known.partitions, nil
+		}
 		if events, err := a.sample(ctx, known.subject, g.startSeq); err != nil || known.partitions.fit(events...) {
 			return known.partitions, err
 		}
@@ -491,9 +538,10 @@ func (g *group) checkSubjects(ctx context.Context, a *api) error {
 			if known.partitions.count > 1 {
 				g.partitionsWarning.Do(func() { g.warnOfUnusedPartitions(known) })
 			}
-		case known.partitions.count > 0:
-			isSame = known.partitions == own
-		default: // the partitions were removed, or mnc was rolled back and doesn't name them
+			g.warnOfLostKey(known)
+		case known.partitions.count > 0 || known.history.exists:
+			isSame = known.partitions == own && g.startSeq > known.history.othersUntilSeq
+		default: // an earlier release of mnc has removed the partitions, or doesn't name them
 			events, err := a.sample(ctx, known.subject, max(uint64(known.link.previous), g.startSeq))
 			if err != nil {
 				return err
@@ -514,6 +562,15 @@ func (g *group) warnOfUnusedPartitions(known *publication) {
 	} else if g.options.changesAtOnce() == 1 {
 		warnf("the worker %s handles one change at a time, because it started before the present "+
 			"partitions or has several collections: set Concurrency", g.options.Name)
+	}
+}
+
+func (g *group) warnOfLostKey(known *publication) {
+	if field := g.lostKey(known); field != "" && g.options.Concurrency > 1 && g.options.OrderBy == nil {
+		g.keyWarning.Do(func() {
+			warnf("the worker %s handles one message at a time, because NATS_SUBJECT no longer has its order "+
+				"key %s: see docs/worker-reference.md#when-the-key-leaves-the-subject", g.options.Name, field)
+		})
 	}
 }
 

@@ -264,7 +264,7 @@ func (p *partition) toEntry(m *message) *entry {
 func (p *partition) receive(e *entry) {
 	w := p.window
 	switch {
-	case !p.group.partitions.fit(e.message):
+	case !p.group.admits(e.message):
 		w.drain()
 		p.fail(p.group.subjectsChanged())
 		return

@@ -77,7 +77,8 @@ assert.match(warnings.calls[0].arguments[0], /updatedFields .* orders, .* NATS_P
 assert.throws(() => restoreChange({ document: {} }), /not a stored change/);
 
 for (const { name, stream, filter, pattern, count, consumers, events, ...it } of vectors.layouts) {
-  const { subject, partitions } = publicationIn(toMessage({ ...it, stored_s: 0 }), stream);
+  const { subject, partitions, history } = publicationIn(toMessage({ ...it, stored_s: 0 }), stream);
+  assert.deepEqual(history, it.history, name);
   const found = [name, subject, partitions?.pattern ?? "", partitions?.count ?? 0];
   assert.deepEqual(found, [name, filter, pattern, count]);
   for (const { number, filters } of consumers) {

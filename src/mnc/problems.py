@@ -181,8 +181,8 @@ class Kind(Enum):
     CONSUMER_CUT_OFF = _Definition(
         "warning",
         "a consumer's collection is published to another stream, or to subjects that its filter "
-        "can't match",
-        "undo the change of the settings, or move the consumer",
+        "can't match, or some of its events have other partitions",
+        "undo the change of the settings, or move or repartition the consumer",
         "teams.md#a-consumer-is-cut-off",
     )
     CONSUMER_SLOW = _Definition(

@@ -20,6 +20,19 @@ import { covers, escape, toName } from "./names.mjs";
  * @property {string} [exactSubject] The filter for the present events, if `subject` may match other
  *   collections too.
  * @property {string} [database]
+ * @property {PartitionHistory} [history] Absent if the collection isn't known to have had
+ *   partitions, or if mnc is older than 0.5.
+ */
+
+/**
+ * What a marker says about the partitions of earlier events. A sequence number of 0 is none.
+ *
+ * @typedef {object} PartitionHistory
+ * @property {number} sinceSeq The events up to this one may have any partitions.
+ * @property {number} othersUntilSeq The last event that was published with other partitions than
+ *   the present ones.
+ * @property {number} keyedUntilSeq The last event of former partitions by a field.
+ * @property {string} keyedField The PATH of those partitions.
  */
 
 /**
@@ -97,6 +110,23 @@ function partitionsIn(events, setting) {
 }
 
 /**
+ * @param {{since: number, former?: {filter: string, count: number, field?: string, until: number}[]}} noted
+ * @param {Partitions} [present]
+ * @returns {PartitionHistory}
+ */
+function historyIn({ since, former = [] }, present) {
+  const history = { sinceSeq: since, othersUntilSeq: 0, keyedUntilSeq: 0, keyedField: "" };
+  for (const { filter, count, field = "", until } of former) {
+    const isSame = filter === present?.pattern && count === present.count && field === present.field;
+    if (!isSame) history.othersUntilSeq = Math.max(history.othersUntilSeq, until);
+    if (field && until > history.keyedUntilSeq) {
+      [history.keyedUntilSeq, history.keyedField] = [until, field];
+    }
+  }
+  return history;
+}
+
+/**
  * @param {JsMsg} marker
  * @param {string} stream
  * @returns {Publication}
@@ -110,13 +140,15 @@ export function publicationIn(marker, stream) {
   const [, second, ...rest] = events.split(".");
   const subject = names.includes(second) ? `${stream}.${second}.>` : events;
   const hasLink = typeof previous === "number";
+  const partitions = partitionsIn(events, settings?.partitions ?? settings?.keyPartitions);
   return {
     subject,
     link: hasLink ? { events: subject, previous: resolveLink(previous, marker.seq) } : NO_LINK,
     omitsDocuments:
       ["off", "whenAvailable"].includes(settings?.fullDocument) ||
       String(settings?.payload).startsWith("field:"),
-    partitions: partitionsIn(events, settings?.partitions ?? settings?.keyPartitions),
+    partitions,
+    history: fields.partitionHistory && historyIn(fields.partitionHistory, partitions),
     exactSubject: names.includes(second) && rest.includes(second) ? events : undefined,
     database,
   };

@@ -416,26 +416,31 @@ class _StreamChecks:
         return [check.warning(why.message, why.remedy, kind) for kind, why in exposures]
 
     async def cut_off_consumers(self, stream: str, record: StreamRecord) -> Sequence[Finding]:
-        """Name the consumers of any stream that the settings cut off. Call it after `run`."""
+        """Name the consumers of any stream that lose events or their order. Call it after `run`."""
         check, subject = Check("NATS", "cut off"), consumer_list(stream)
         api = StreamApi(self._session, stream=stream, timeout_s=self._left_s())
-        if (denied := self._denied([subject])) is not None and not denied:
-            with self._examining(check.name, f"the consumers of stream {stream}"):
-                try:
-                    listed, _ = await ConsumerLister(api).all()
-                except StreamMissingError:
-                    return []
-                reasons = (await CutOffSearch(api, self._settings, record).find(listed)).values()
-                kind = Kind.CONSUMER_CUT_OFF
-                return [check.warning(it.message, it.remedy, kind) for it in reasons]
+        search, found = CutOffSearch(api, self._settings, record), list[Finding]()
+        may_list = (denied := self._denied([subject])) is not None and not denied
+        with self._examining(check.name, f"the consumers of stream {stream}"):
+            try:
+                listed, _ = await ConsumerLister(api).all() if may_list else ((), ())
+                if may_list or stream in self._settings.streams:
+                    order, lost = Check("NATS", "order"), await search.lost_orders(listed)
+                    found += (order.warning(it.message, it.remedy) for it in lost)
+            except StreamMissingError:
+                return []
+            if may_list:
+                reasons, kind = (await search.find(listed)).values(), Kind.CONSUMER_CUT_OFF
+                return [*found, *(check.warning(it.message, it.remedy, kind) for it in reasons)]
         if not record.left_at_s:
-            return []
+            return found
         keys = format_names(sorted(map(self._settings.key_of, record.left_at_s)))
         return [
+            *found,
             check.unknown(
                 f"stream {stream} no longer gets {keys}, and its consumers can't be listed",
                 f"check them yourself, or permit this user to publish to {subject}",
-            )
+            ),
         ]
 
     async def _retention(

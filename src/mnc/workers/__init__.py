@@ -8,6 +8,8 @@ consumer is treated as a worker with one partition.
 | `layout` | reads and writes what a worker's consumers note about it |
 | `audience` | decides which collections a worker reads |
 | `cut_off` | finds the consumers whose collection has another stream or other subjects |
+| `partition_changes` | decides whom a change of partitions affects |
+| `partition_search` | reads the markers for that decision, and names the affected |
 | `report` | reads what the replicas report about failing changes |
 | `diagnosis` | puts into words what holds a worker up, and the remedy |
 | `pace` | tells losing ground from catching up |

@@ -1,6 +1,7 @@
 """The Python client derives the same filters and partitions from a marker as `mnc workers` does."""
 
 import json
+from dataclasses import astuple
 
 import pytest
 from generate.client_vectors import FILE
@@ -23,6 +24,8 @@ def test_a_marker_yields_the_filters_and_partitions_of_the_test_vectors(row):
     assert publication.subject == row["filter"]
     found = (partitions.pattern, partitions.count) if partitions else ("", 0)
     assert found == (row["pattern"], row["count"])
+    history = astuple(publication.history) if publication.history else ()
+    assert history == tuple(row.get("history", {}).values())
     for it in row["consumers"]:
         assert [partitions.filter(it["number"]), partitions.filter(None)] == it["filters"]
     for it in row["events"]:

@@ -1,7 +1,8 @@
 // Sets up the durable consumers that a worker's replicas share, and keeps them suitable.
 //
 // The first consumer has the worker's name, and its configuration fixes the start and the partitions
-// for all replicas.
+// for all replicas. A worker with partitions always starts after the last event that was published
+// with other partitions. Once such an event lies after its start, it may miss changes, and has to end.
 
 import { setTimeout as sleep } from "node:timers/promises";
 import { isDeepStrictEqual } from "node:util";
@@ -38,10 +39,11 @@ export class Group {
   publications = new Map();
   /** @type {Map<string, Promise<Publication | null>>} */
   #lookedUp = new Map();
-  /** @type {Publication[]} Those with partitions by a field. */
+  /** @type {Publication[]} Those that have or had partitions by a field. */
   #keyed = [];
   #markersReadAt = { ms: 0, seq: 0 };
   #hasWarnedOfPartitions = false;
+  #hasWarnedOfKey = false;
   /** 0 for a start from now, until the stream has answered. */
   #startSeq;
   #options;
@@ -137,15 +139,37 @@ export class Group {
   }
 
   /**
-   * Say whether an event could be overtaken, because it predates the present order key.
+   * Return false if an event, or one between the start and it, has other partitions.
+   *
+   * @param {Message} event
+   */
+  admits(event) {
+    const othersSeq = Number(event.headers?.get("Mnc-Other-Partitions") || 0);
+    const isUnbroken = this.partitions.count === 1 || othersSeq < this.#startSeq;
+    return isUnbroken && this.partitions.fit(event);
+  }
+
+  /**
+   * Say whether an event could be overtaken, because it has another order key or none.
    *
    * @param {Message} event
    */
   lacksKey({ subject, headers }) {
     if (this.#options.concurrency === 1) return false;
-    return this.#keyed.some(
-      (it) => it.partitions?.field !== headers?.get("Mnc-Key-Field") && covers(it.subject, subject),
-    );
+    return this.#keyed.some((it) => {
+      const field = it.partitions?.field || this.#lostKey(it);
+      return field && field !== headers?.get("Mnc-Key-Field") && covers(it.subject, subject);
+    });
+  }
+
+  /**
+   * Return the field by which this worker ordered, if the subject no longer has any.
+   *
+   * @param {Publication} known
+   */
+  #lostKey({ partitions, history }) {
+    if (!history || partitions?.field) return "";
+    return this.#startSeq <= history.keyedUntilSeq ? history.keyedField : "";
   }
 
   /**
@@ -230,7 +254,9 @@ export class Group {
    * @param {Map<string, Publication>} publications
    */
   #remember(state, publications) {
-    this.#keyed = [...publications.values()].filter((it) => it.partitions?.field);
+    this.#keyed = [...publications.values()].filter(
+      (it) => it.partitions?.field || it.history?.keyedField,
+    );
     this.#markersReadAt = { ms: now(), seq: state.lastSeq };
     this.streamState = state;
     this.publications = publications;
@@ -256,6 +282,7 @@ export class Group {
     this.#checkFit(first.metadata);
     this.floorSeq = Number(floor ?? (first.consumerSeq ? 0 : this.streamState.lastSeq));
     this.#startSeq = first.config.opt_start_seq ?? 1;
+    await this.#passRemovedEvents(api);
     this.ackWaitMs = (first.config.ack_wait ?? 0) / NS_PER_MS;
     const states = [];
     for (let number = 0; number < this.partitions.count; number++) {
@@ -264,6 +291,19 @@ export class Group {
     await this.#checkSubjects(api);
     await this.consumers[0].note(api, ORDER_NOTE, () => this.#order);
     return states;
+  }
+
+  /**
+   * Move the start past other partitions from before the worker, if their events are gone.
+   *
+   * @param {Api} api
+   */
+  async #passRemovedEvents(api) {
+    const known = this.publications.get(this.#options.selection.text);
+    const othersSeq = known?.history?.othersUntilSeq ?? 0;
+    if (!known || othersSeq < this.#startSeq || othersSeq > this.floorSeq) return;
+    const first = await firstAfter(api, known.subject, this.#startSeq - 1);
+    if (!first || first.seq > othersSeq) this.#startSeq = othersSeq + 1;
   }
 
   /**
@@ -310,6 +350,7 @@ export class Group {
     if (this.#startSeq > this.floorSeq + 1) {
       throw new RangeError(`the start is beyond the stream's last sequence ${this.floorSeq}`);
     }
+    await this.#passRemovedEvents(api);
     const partitions = await this.#choosePartitions(api);
     if (!partitions) return null;
     this.partitions = partitions;
@@ -359,12 +400,22 @@ export class Group {
     if (!known) {
       return (await sample(api, defaults[0], 1)).length ? new Partitions(defaults[0], 1) : null;
     }
-    const { subject, partitions } = known;
-    if (partitions && !this.#options.orderBy) {
-      const events = await sample(api, subject, this.#startSeq);
+    const { subject, partitions, history } = known;
+    if (partitions && !this.#options.orderBy && this.#followsOthers(known)) {
+      const isRecorded = history && this.#startSeq > history.sinceSeq;
+      const events = isRecorded ? [] : await sample(api, subject, this.#startSeq);
       if (events.every((event) => partitions.fit(event))) return partitions;
     }
     return new Partitions(subject, 1);
+  }
+
+  /**
+   * Say whether the worker starts after all events known to have other partitions.
+   *
+   * @param {Publication} known
+   */
+  #followsOthers({ history }) {
+    return !history || this.#startSeq > history.othersUntilSeq;
   }
 
   #identity() {
@@ -446,17 +497,19 @@ export class Group {
   /** @param {Api} api */
   async #checkSubjects(api) {
     const own = this.partitions;
-    for (const { subject, partitions, link } of this.publications.values()) {
+    for (const known of this.publications.values()) {
+      const { subject, partitions, history, link } = known;
       let isSame;
       if (own.count === 1) {
         isSame = this.#options.selection.isSingle
           ? own.pattern === subject
           : own.pattern.split(" ").some((it) => covers(it, subject));
         if (partitions && partitions.count > 1) this.#warnOfUnusedPartitions(partitions);
-      } else if (partitions) {
-        isSame = isDeepStrictEqual(partitions, own);
+        this.#warnOfLostKey(known);
+      } else if (partitions || history) {
+        isSame = isDeepStrictEqual(partitions, own) && this.#followsOthers(known);
       } else {
-        // The partitions were removed, or mnc was rolled back and doesn't name them.
+        // An earlier release of mnc has removed the partitions, or doesn't name them.
         const events = await sample(api, subject, Math.max(link.previous, this.#startSeq));
         isSame = events.every((event) => own.fit(event));
       }
@@ -479,6 +532,17 @@ export class Group {
           "present partitions or has several collections: set `concurrency`",
       );
     }
+  }
+
+  /** @param {Publication} known */
+  #warnOfLostKey(known) {
+    const [{ concurrency, orderBy }, field] = [this.#options, this.#lostKey(known)];
+    if (concurrency === 1 || orderBy || !field || this.#hasWarnedOfKey) return;
+    this.#hasWarnedOfKey = true;
+    warn(
+      `the worker ${this.name} handles one message at a time, because NATS_SUBJECT no longer has ` +
+        `its order key ${field}: see docs/worker-reference.md#when-the-key-leaves-the-subject`,
+    );
   }
 
   subjectsChanged() {

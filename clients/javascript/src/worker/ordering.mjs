@@ -12,6 +12,8 @@ const KEYLESS_BEFORE_WARNING = 5;
 export class Ordering {
   #hasFoundKey = false;
   #keyless = 0;
+  /** @type {Map<string, string>} The key field of each collection's latest change, if it had one. */
+  #fields = new Map();
   #options;
 
   /** @param {Options} options */
@@ -29,8 +31,29 @@ export class Ordering {
     const [{ orderBy }, { headers }] = [this.#options, entry.message];
     const key = headers?.get("Mnc-Key");
     if (orderBy && !headers?.has("Mnc-Payload")) this.#call(entry);
-    else if (orderBy || lacksKey) entry.key = ""; // a large payload isn't fetched yet
+    else if (orderBy) entry.key = ""; // a large payload isn't fetched yet
+    else if (this.#changesField(entry, lacksKey) || lacksKey) entry.key = "";
     else if (key) entry.orderKey = `$${entry.collection} ${key}`; // no collection's name has a $
+  }
+
+  /**
+   * Note a change's key field. Keys of different fields say nothing about each other.
+   *
+   * @param {Entry} entry
+   * @param {boolean} lacksKey
+   */
+  #changesField({ collection, message }, lacksKey) {
+    const earlier = this.#fields.get(collection);
+    const field = message.headers?.get("Mnc-Key-Field");
+    if (field) this.#fields.set(collection, field);
+    else if (this.#fields.delete(collection) && !lacksKey) {
+      warn(
+        `the messages of ${collection} no longer have the order key ${earlier}, so with a ` +
+          `concurrency, the worker ${this.#options.name} can't keep their order: see ` +
+          "docs/worker-reference.md#when-the-key-leaves-the-subject",
+      );
+    }
+    return !!earlier && earlier !== field;
   }
 
   /** @param {Entry} entry */

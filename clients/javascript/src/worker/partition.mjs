@@ -246,7 +246,7 @@ export class Partition {
    */
   #toEntry(message) {
     const { partitions } = this.#group;
-    if (!partitions.fit(message)) throw this.#group.subjectsChanged();
+    if (!this.#group.admits(message)) throw this.#group.subjectsChanged();
     const { selection, batchSize } = this.#replica.options;
     const { headers, seq } = message;
     // A large payload is fetched for one call at a time, to bound the memory. The reference to it

@@ -12,6 +12,18 @@
  * @property {string} [exactSubject] The filter for the present events, if `subject` may match other
  *   collections too.
  * @property {string} [database]
+ * @property {PartitionHistory} [history] Absent if the collection isn't known to have had
+ *   partitions, or if mnc is older than 0.5.
+ */
+/**
+ * What a marker says about the partitions of earlier events. A sequence number of 0 is none.
+ *
+ * @typedef {object} PartitionHistory
+ * @property {number} sinceSeq The events up to this one may have any partitions.
+ * @property {number} othersUntilSeq The last event that was published with other partitions than
+ *   the present ones.
+ * @property {number} keyedUntilSeq The last event of former partitions by a field.
+ * @property {string} keyedField The PATH of those partitions.
  */
 /**
  * Say whether a change on a publication's `subject` belongs to another collection.
@@ -91,6 +103,33 @@ export type Publication = {
      */
     exactSubject?: string | undefined;
     database?: string | undefined;
+    /**
+     * Absent if the collection isn't known to have had
+     * partitions, or if mnc is older than 0.5.
+     */
+    history?: PartitionHistory | undefined;
+};
+/**
+ * What a marker says about the partitions of earlier events. A sequence number of 0 is none.
+ */
+export type PartitionHistory = {
+    /**
+     * The events up to this one may have any partitions.
+     */
+    sinceSeq: number;
+    /**
+     * The last event that was published with other partitions than
+     * the present ones.
+     */
+    othersUntilSeq: number;
+    /**
+     * The last event of former partitions by a field.
+     */
+    keyedUntilSeq: number;
+    /**
+     * The PATH of those partitions.
+     */
+    keyedField: string;
 };
 import type { JsMsg } from "@nats-io/jetstream";
 import type { Api } from "./session.mjs";

@@ -60,7 +60,13 @@ export class Group {
      */
     isForeign(change: DeliveredChange): boolean;
     /**
-     * Say whether an event could be overtaken, because it predates the present order key.
+     * Return false if an event, or one between the start and it, has other partitions.
+     *
+     * @param {Message} event
+     */
+    admits(event: Message): boolean;
+    /**
+     * Say whether an event could be overtaken, because it has another order key or none.
      *
      * @param {Message} event
      */

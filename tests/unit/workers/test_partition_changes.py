@@ -1,0 +1,135 @@
+"""The history in the markers tells exactly whom a sequence of partition settings affects."""
+
+import random
+
+import pytest
+from tests.unit.workers.listings import listed
+
+from mnc.encode.subject import SubjectTemplate
+from mnc.model import Epoch, ResumeToken, StreamSeq
+from mnc.nats.connection.stream_api import StreamMessage
+from mnc.nats.markers.marker_format import MarkerContent, StoredMarker
+from mnc.nats.markers.partition_history import PartitionHistory, Partitioning
+from mnc.position.model import Marker, Position
+from mnc.workers.layout import Layout
+from mnc.workers.partition_changes import Teams, Timeline, order_warning
+
+_MARKER = Marker(position=Position(token=ResumeToken("82" + "0" * 16), epoch=Epoch(1)))
+
+
+def _template(partitions):
+    return SubjectTemplate(
+        "{stream}.{collection}" + (partitions and f".{{partition:{partitions}}}")
+    )
+
+
+def _partitioning(partitions):
+    template = _template(partitions)
+    return Partitioning.of_events(template.matching("cs", "users"), template.partition_settings)
+
+
+def _stored(partitions, history, *, last_event_seq, seq):
+    template = _template(partitions)
+    content = MarkerContent(
+        _MARKER,
+        events=template.matching("cs", "users"),
+        previous=last_event_seq,
+        settings=template.partition_settings,
+        partition_history=history,
+    )
+    message = StreamMessage("cs_position.users", StreamSeq(seq), 0, {}, content.encode())
+    return StoredMarker.decode(message)
+
+
+def _timeline(*periods):
+    """Publish some events with each setting. The first ends at the time 10, the next at 20."""
+    history, events = PartitionHistory(0), []
+    for number, (partitions, count) in enumerate(periods, 1):
+        events += [_partitioning(partitions)] * count
+        if number < len(periods):
+            marker = _stored(partitions, history, last_event_seq=len(events), seq=len(events) + 1)
+            history = marker.history_for(_partitioning(periods[number][0]), now_s=10 * number)
+    return Timeline(_partitioning(periods[-1][0]), history), events
+
+
+@pytest.mark.parametrize("seed", [0])
+def test_the_history_knows_the_last_event_with_other_partitions_and_only_true_ranges(seed):
+    rng, choices = random.Random(seed), ["8", "16", "8:key", "8:customer", ""]
+    for _ in range(200):
+        periods = [(rng.choice(choices), rng.choice([0, 1, 3])) for _ in range(rng.randint(1, 7))]
+        timeline, events = _timeline(*periods, (rng.choice(choices), 0))
+        assert len(timeline.history.former) <= len(choices)
+        for own in map(_partitioning, choices[:-1]):
+            if own == timeline.present:
+                others = [seq for seq, it in enumerate(events, 1) if it != own]
+                assert timeline.history.others_until(own) == max(others, default=0), periods
+            for after, until in timeline.intact_ranges(Layout(*own)):
+                assert {*events[after : int(min(until, len(events)))]} <= {own}, periods
+
+
+def test_a_marker_without_a_history_leaves_the_earlier_events_unknown():
+    present = _partitioning("8")
+    history = _stored("8", None, last_event_seq=70, seq=71).history_for(present, now_s=0)
+    assert (history.since_seq, history.others_until(present)) == (70, 0)
+
+
+def test_the_events_of_a_broken_chain_count_for_the_partitions_that_ended():
+    """They may follow the old marker, or slip in between the new owner's read and its marker."""
+    old, new = _stored("8", PartitionHistory(0), last_event_seq=70, seq=71), _partitioning("16")
+    assert old.history_for(new, now_s=0, found_seq=75).others_until(new) == 75
+    changed = _stored("16", old.history_for(new, now_s=0), last_event_seq=70, seq=76)
+    assert changed.history_for(new, now_s=0, found_seq=75).others_until(new) == 75
+    assert changed.history_for(new, now_s=0, found_seq=80).others_until(new) == 70
+
+
+@pytest.mark.parametrize(
+    ("settings", "numbers", "created_s", "expected"),
+    [
+        (["4"], [2], 0, []),
+        (["4", "8"], range(4), 0, [0, 1, 2, 3]),
+        (["4", "8"], range(6), 0, [2, 3]),
+        (["4", "8"], [2], 15, []),
+        (["4", "6"], [0, 2, 4], 0, []),
+        (["4", "2"], range(4), 0, []),
+        (["4", "2"], [1, 2], 0, [2]),
+        (["4:key", "4:customer"], range(4), 0, []),
+        (["4:key", "4:customer"], [1], 0, [1]),
+        (["2", "4", "2"], range(2), 0, [0, 1]),
+        (["2", "4", "2"], range(2), 15, []),
+        (["2", "4", "2", "4"], range(2), 0, [0, 1]),
+        (["2", "", "2"], range(2), 0, [0, 1]),
+    ],
+    ids=str,
+)
+def test_a_plain_consumer_misses_events_if_its_keys_move_away_from_its_team(
+    settings, numbers, created_s, expected
+):
+    def team(name, numbers):
+        facts = {"is_plain": True, "created_s": created_s}
+        return {
+            it: listed(name=f"{name}-{it}", subject=f"cs.users.{it}", **facts) for it in numbers
+        }
+
+    own, (timeline, _) = team("team1", numbers), _timeline(*((it, 1) for it in settings))
+    teams = Teams([*own.values(), *team("team2", range(8)).values()])
+    assert [number for number, it in own.items() if teams.misses(it, timeline)] == expected
+
+
+@pytest.mark.parametrize(
+    ("present", "window", "order", "is_lost"),
+    [
+        ("4:key", 9, "subject", False),
+        ("", 9, "subject", True),
+        ("", 1, "subject", False),
+        ("", 9, "custom", False),
+        ("8", 1, "subject", True),
+        ("8:customer", 9, "subject", True),
+    ],
+)
+def test_a_worker_is_warned_only_if_its_keys_can_overtake_each_other(
+    present, window, order, is_lost
+):
+    own = {"mnc.filter": "cs.users.{partition}", "mnc.count": "8", "mnc.field": "key"}
+    first = listed(window=window, notes=own | {"mnc.order": order})
+    timeline, _ = _timeline(("8:key", 1), (present, 1))
+    assert bool(order_warning(first, Layout(*timeline.present), timeline)) == is_lost
