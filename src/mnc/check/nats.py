@@ -43,7 +43,7 @@ from mnc.nats.config.permissions import (
     StreamUse,
     consumer_list,
 )
-from mnc.nats.config.redundancy import lost_redundancy
+from mnc.nats.config.redundancy import lost_redundancy, single_replica
 from mnc.nats.config.stream_config import BATCH_FLAGS
 from mnc.nats.config.stream_info import StreamConfig, StreamInfo
 from mnc.nats.config.stream_usage import Reading, UsageHistory
@@ -342,6 +342,8 @@ class _StreamChecks:
             has_them=has_them,
             servers=servers,
         )
+        if info is not None and single_replica(info, self._wanted):
+            return Check("NATS", "replicas").warning(found.found, found.remedy, Kind.SINGLE_REPLICA)
         if found.level == "ok" and info is not None and (lost := lost_redundancy(info)):
             return Check("NATS", "replicas").warning(lost, kind=Kind.REPLICA_OFFLINE)
         return found
