@@ -44,7 +44,7 @@ public class Billing {
   static int partitions(StreamContext stream) throws Exception {
     JsonValue marker = JsonParser.parse(stream.getLastMessage("cs_position.outbox").getData());
     JsonValue partitions = marker.map.get("settings").map.get("keyPartitions");
-    if (partitions == null) throw new IllegalStateException("NATS_SUBJECT lacks {partition:8:key}");
+    if (partitions == null) throw new IllegalStateException("NATS_SUBJECT lacks {partition:16:key}");
     return partitions.map.get("count").i;
   }
 
