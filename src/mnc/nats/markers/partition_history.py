@@ -11,7 +11,7 @@ the marker has an entry for each former partitioning, with the events that were 
 Workers read the marker only now and then, and could meanwhile handle an event whose predecessor
 they have missed. So after a change, each event also carries the header `HEADER`.
 
-Releases before 0.5.0 write markers without the history, which then begins anew.
+Releases before 0.5.0 write markers without the history, so their markers reset it.
 """
 
 import re
