@@ -115,7 +115,7 @@ func (a *attempts) prepare(e *entry) (_ Change, err error) {
 	return change, err
 }
 
-// try calls the handler, and returns its error if that is down to a single change.
+// try calls the handler, and returns the error only if the call had one change.
 func (a *attempts) try(c *call, changes []Change) (err error) {
 	o, wasCalled := a.options, false
 	if !a.mayStart(c.batch[0]) {

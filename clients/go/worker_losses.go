@@ -1,4 +1,4 @@
-// Checks doubts against the stream, and reports the changes that a worker has missed.
+// Checks whether suspected gaps are real, and reports the changes that a worker has missed.
 
 package mnc
 

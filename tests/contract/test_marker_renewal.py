@@ -20,7 +20,7 @@ from mnc.json_text import from_json
 from mnc.nats.connection.stream_api import StreamApi
 from mnc.nats.markers import marker_placement
 from mnc.nats.markers.released_markers import ReleasedMarkers
-from mnc.nats.read import stream_gauge
+from mnc.nats.read import distance_estimator
 from mnc.nats.read.lookup import MessageLookup
 from mnc.position.model import Marker, Position
 from mnc.service.stream_upkeep import keep_renewing_markers, keep_renewing_release_markers
@@ -34,8 +34,8 @@ _S = 10**9
 @pytest.fixture(autouse=True)
 def small_distances(monkeypatch):
     """Make a marker count as far from the stream's end after kilobytes, whatever its age."""
-    monkeypatch.setattr(stream_gauge, "_FILE_BYTES", _NEAR_BYTES)
-    monkeypatch.setattr(stream_gauge, "_YOUNG_S", 0)
+    monkeypatch.setattr(distance_estimator, "_FILE_BYTES", _NEAR_BYTES)
+    monkeypatch.setattr(distance_estimator, "_YOUNG_S", 0)
 
 
 async def _grow(harness, size_bytes):
@@ -78,7 +78,7 @@ async def test_renewing_a_marker_keeps_the_fence_and_the_link_to_the_last_event(
     port = jetstream.port
     fence = await _own(jetstream, port)
     await _grow(jetstream, 3 * _NEAR_BYTES)
-    await port.gauge.read(max_age_s=0)
+    await port.estimator.read(max_age_s=0)
     await port.renew_markers()
     (renewed,) = await _markers(jetstream)
     assert renewed.stream_seq > fence
@@ -123,7 +123,7 @@ async def test_a_former_owner_does_not_renew_a_marker_that_its_successor_has_rep
     successor = await connect(jetstream.url, jetstream.name)
     fence = await successor.publish(batch_of(jetstream, 3, fence=fence, epoch=2))
     await _grow(jetstream, 3 * _NEAR_BYTES)
-    await port.gauge.read(max_age_s=0)
+    await port.estimator.read(max_age_s=0)
     await _wait_for_marker_after(jetstream, movies, "movies")
     assert (await _last_marker(jetstream)).stream_seq == fence
 
@@ -149,7 +149,7 @@ async def test_a_marker_renewal_that_arrives_after_a_takeover_is_rejected(
         return await store(*arguments, **options)
 
     await _grow(jetstream, 3 * _NEAR_BYTES)
-    await port.gauge.read(max_age_s=0)
+    await port.estimator.read(max_age_s=0)
     monkeypatch.setattr(StreamApi, "store", store_late)
     await port.renew_markers()
     assert [it.stream_seq for it in await _markers(jetstream)] == [fences[1]]
@@ -166,7 +166,7 @@ async def _take_over(harness, connect):
 async def _renew_after_growth(harness, port):
     before = await _last_marker(harness)
     await _grow(harness, 2 * _NEAR_BYTES)
-    await port.gauge.read(max_age_s=0)
+    await port.estimator.read(max_age_s=0)
     await port.renew_markers()
     assert (await _last_marker(harness)).stream_seq > before.stream_seq
 

@@ -161,7 +161,7 @@ async def test_a_collection_at_the_per_subject_limit_does_not_stop_others_in_a_s
     """
     lanes = await _Lanes(in_memory).start()
     await in_memory.amend({"max_msgs_per_subject": 2, "discard_new_per_subject": True})
-    await in_memory.port.gauge.read(max_age_s=0)
+    await in_memory.port.estimator.read(max_age_s=0)
     full = f"{in_memory.name}.c7.insert.1"
 
     def change(event):

@@ -109,7 +109,7 @@ async def test_marker_rollups_are_throttled_if_consumers_cannot_be_listed(stream
     monkeypatch.setattr(durable_consumers.ConsumerLister, "page", deny)
     await stream.add_consumer("explicit", "cs.>")
     assert not await stream.rolls_up()
-    stream.harness.port.gauge.note_published(300_000_000, messages=1)
+    stream.harness.port.estimator.note_published(300_000_000, messages=1)
     assert await stream.rolls_up()
 
 

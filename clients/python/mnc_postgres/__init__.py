@@ -11,7 +11,8 @@ Changes flow from `mnc_client.changes` through `plan`, which reduces a batch to 
     table, rows, set_aside  writing a batch, and keeping the changes that Postgres rejects
     unchanged               the rows that a snapshot doesn't have to write
     staging                 the documents of a replaced collection, until all have arrived
-    progress_row, witnesses whether to trust a table, and whether it was truncated
+    progress_row            whether to trust a table
+    sentinel_keys           whether a table was truncated
     source, owner           a table's collection, and whether the table is another's
     schema                  finding, creating and upgrading the tables
     verify, view            `--verify` and `--view`, whose SQL functions are in `conversions`

@@ -33,7 +33,7 @@ BACKPRESSURE_STALL_S: Final = 300.0
 16 MiB takes minutes. A lane reports its own errors after seconds, so this is a last resort."""
 
 
-class Progress(NamedTuple):
+class ReaderProgress(NamedTuple):
     """A reader's progress. A change of either field means that the reader has advanced."""
 
     position: ResumeToken
@@ -56,7 +56,7 @@ Report = Callable[[MncError | None], None]
 class Reading(NamedTuple):
     """The state of a change stream's reader at one moment."""
 
-    progress: Progress
+    progress: ReaderProgress
     reports: Callable[[], Iterable[Report]]
     """Returns the callbacks to notify of a stall, such as those of the reader's collections."""
 
@@ -64,10 +64,10 @@ class Reading(NamedTuple):
 class Standstill(NamedTuple):
     """How long a reader has made no progress although there was more to read."""
 
-    progress: Progress
+    progress: ReaderProgress
     lasted_s: float = 0.0
 
-    def after(self, elapsed_s: float, progress: Progress, *, now: ClusterTime | None) -> Self:
+    def after(self, elapsed_s: float, progress: ReaderProgress, *, now: ClusterTime | None) -> Self:
         """Return the standstill `elapsed_s` later, when the cluster time is `now`.
 
         `now` is None if the primary doesn't answer. The reader then isn't considered caught up,

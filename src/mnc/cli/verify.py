@@ -25,7 +25,7 @@ from mnc.mongo.read.discovery import watched_collections
 from mnc.runtime_tuning import configure_allocator
 from mnc.tail.parsing import id_in_subject, readable_id
 from mnc.verification.comparison import Comparison
-from mnc.verification.outcome import Outcome
+from mnc.verification.outcome import VerificationOutcome
 from mnc.verification.state import Difference, Result
 
 _EXIT_CODES = {"different": 1, "unknown": 3, "equal": 0}
@@ -127,7 +127,7 @@ class _Progress:
             self._report_at_s = time.monotonic() + self._silence_s
 
 
-def _print_outcome(collection: str, outcome: Outcome, *, as_json: bool) -> None:
+def _print_outcome(collection: str, outcome: VerificationOutcome, *, as_json: bool) -> None:
     """Print the collection's summary and hints; as JSON, in a single line."""
     if as_json:
         print_json(to_json({"collection": collection, "result": outcome.result, **vars(outcome)}))

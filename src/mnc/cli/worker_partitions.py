@@ -18,7 +18,7 @@ from mnc.nats.connection.stream_api import StreamApi, StreamMessage
 from mnc.nats.read.lookup import MessageLookup
 from mnc.tail.parsing import read_event, readable_id
 from mnc.workers.partition_view import PartitionView, answering, partition_views
-from mnc.workers.progress import Progress, Worker
+from mnc.workers.progress import ConsumerProgress, Worker
 
 _HEADER: Final = ("partition", "backlog", "oldest", "key", "window", "replica")
 
@@ -71,7 +71,9 @@ async def read_partitions(api: StreamApi, worker: Worker) -> Sequence[PartitionR
     return [PartitionRow(it, oldest.get(it.consumer)) for it in partition_views(worker)]
 
 
-async def _oldest_message(lookup: MessageLookup, progress: Progress) -> StreamMessage | None:
+async def _oldest_message(
+    lookup: MessageLookup, progress: ConsumerProgress
+) -> StreamMessage | None:
     """Don't repeat the listing's search, which makes the server read the stream."""
     if (known := progress.oldest) and known.is_exact:
         return await lookup.at(StreamSeq(known.stream_seq))

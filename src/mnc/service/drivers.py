@@ -117,7 +117,7 @@ def nats_drivers(settings: Settings, session: NatsSession) -> NatsDrivers:
         name: ReleasedMarkers(
             StreamApi(session, stream=name, timeout_s=settings.nats_ack_timeout_s),
             settings.subjects_of(name),
-            gauge=stream.gauge,
+            estimator=stream.estimator,
             lister=stream.consumers,
         )
         for name, stream in streams.items()

@@ -54,7 +54,7 @@ def finite_seconds(seconds: float | None) -> int | None:
     return None if seconds is None or seconds == math.inf else int(seconds)
 
 
-class Progress(TypedDict):
+class SnapshotProgress(TypedDict):
     """The progress of a snapshot."""
 
     documents: int
@@ -92,7 +92,7 @@ class CollectionStatus(TypedDict):
     """The time until the position leaves the oplog; None without `OplogStatus.window_s`."""
     recent: NotRequired[object]
     """The event rate and its history; see `event_rate.Recent`."""
-    snapshot: NotRequired[Progress]
+    snapshot: NotRequired[SnapshotProgress]
     rewind: NotRequired[dict[str, int]]
     """Has the field `events`: how many events the rewind in progress has read."""
     untold: NotRequired[dict[str, int | str]]

@@ -31,7 +31,7 @@ from mnc.tail.filters import SelectedMessages
 from mnc.verification.bucket import BucketMessages, BucketReader
 from mnc.verification.expiry import find_horizon
 from mnc.verification.message_reader import MessageReader
-from mnc.verification.outcome import Outcome, listed_differences, outcome_of
+from mnc.verification.outcome import VerificationOutcome, listed_differences, outcome_of
 from mnc.verification.state import Difference, VerificationState
 from mnc.verification.verify import NotVerifiableError, Verification
 
@@ -59,7 +59,7 @@ class Comparison:
     def __post_init__(self) -> None:
         self._lane_settings = LaneSettings(self.settings, self.session)
 
-    async def compare(self, namespace: Namespace) -> Outcome:
+    async def compare(self, namespace: Namespace) -> VerificationOutcome:
         """Compare one collection.
 
         Cancellation: the progress stays in `state_dir`, and the next call continues from it.
@@ -70,7 +70,7 @@ class Comparison:
         info = await api.existing_info()
         config = info.config
         if reason := _why_incomparable(own, config):
-            return Outcome(reason=reason)
+            return VerificationOutcome(reason=reason)
         subjects = settings.subjects_of(own.nats_stream_name)
         history = await find_history(api, subjects, collection)
         template, filters = history.template, history.filters
@@ -147,7 +147,7 @@ class Comparison:
                 self.report_differences(collection, listed_differences(state))
                 outcome = outcome_of(collection, state, own, config, self.tell)
             except NotVerifiableError as error:
-                outcome = Outcome(reason=str(error))
+                outcome = VerificationOutcome(reason=str(error))
             state.remove()
             return outcome
 

@@ -16,7 +16,7 @@ from mnc.verification.verify import FILTERED
 
 
 @dataclass(frozen=True, kw_only=True)
-class Outcome:
+class VerificationOutcome:
     """The result for a collection. These fields are printed by --json, so they must not change."""
 
     documents: int = 0
@@ -47,7 +47,7 @@ def outcome_of(
     own: CollectionSettings,
     config: StreamConfig,
     tell: Callable[[str], None],
-) -> Outcome:
+) -> VerificationOutcome:
     """Return what was found. `config` is the stream's, and `tell` gets remarks for the user."""
     counts, dead_letters = Counter[Result](), Counter[Result]()
     unknown = Counter(state.unknown())
@@ -72,7 +72,7 @@ def outcome_of(
         if rejects_all(own, "read"):  # otherwise, there may just be no match yet
             unknown[FILTERED] = skipped
             hints.append('no document passes MONGO_PIPELINE with the operationType "read"')
-    return Outcome(
+    return VerificationOutcome(
         documents=state.progress.documents,
         differences=counts.total(),
         unknown=unknown,

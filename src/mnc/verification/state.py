@@ -7,7 +7,7 @@ survives the end of the process, but not a power failure; the verification then 
     suspect     documents that appear to differ, and must be checked again
     difference  confirmed differences
     progress    how much of the stream and of the collection has been read
-    skipped     `Progress.skipped`, apart because readers of `progress` reject unknown fields
+    skipped     kept out of `progress`, whose readers reject unknown fields
 """
 
 import shutil
@@ -34,7 +34,7 @@ Result = Literal["missing", "extra", "changed", "unknown"]
 exist, or has different content. "unknown" means that the two can't be compared."""
 
 
-class Progress(NamedTuple):
+class VerificationProgress(NamedTuple):
     """The progress of a verification, from which it can resume."""
 
     next_seq: StreamSeq = StreamSeq(1)
@@ -163,7 +163,9 @@ class VerificationState:
         with suppress(OSError):  # the folder has other files, such as another verification's
             self._path.parent.rmdir()
 
-    def store(self, versions: Iterable[tuple[StreamSeq, Version]], progress: Progress) -> None:
+    def store(
+        self, versions: Iterable[tuple[StreamSeq, Version]], progress: VerificationProgress
+    ) -> None:
         """Store document versions from the stream, keeping the latest of each document."""
         with self._transaction(progress):
             rows = [(version.key, seq, version.content) for seq, version in versions]
@@ -193,7 +195,7 @@ class VerificationState:
         self,
         equal: Collection[str],
         suspects: Iterable[Suspect],
-        progress: Progress,
+        progress: VerificationProgress,
         *,
         expired: Collection[str] = (),
     ) -> None:
@@ -314,21 +316,21 @@ class VerificationState:
             found += self._database.execute(text, [*chain.from_iterable(part), *values]).fetchall()
         return found
 
-    def _load(self) -> Progress:
+    def _load(self) -> VerificationProgress:
         self._database.executescript(_SETUP + _TABLES)
         row = self._database.execute("SELECT identity, content FROM progress").fetchone()
         if row is not None and row[0] == self._identity:
             self._database.execute("DELETE FROM difference")
             query = "SELECT total(documents) FROM skipped WHERE identity = ?"
             (skipped,) = self._database.execute(query, (self._identity,)).fetchone()
-            return Progress(**from_json(row[1]), skipped=int(skipped))
+            return VerificationProgress(**from_json(row[1]), skipped=int(skipped))
         for table in ("progress", "skipped", "document", "suspect", "difference"):
             self._database.execute(f"DROP TABLE {table}")
         self._database.executescript(_TABLES)
-        return Progress()
+        return VerificationProgress()
 
     @contextmanager
-    def _transaction(self, progress: Progress) -> Iterator[None]:
+    def _transaction(self, progress: VerificationProgress) -> Iterator[None]:
         """Store `progress` together with what the block writes."""
         with _as_config_error(self._path):
             if shutil.disk_usage(self._path.parent).free < _MIN_FREE_BYTES:

@@ -7,7 +7,7 @@ each partition, and as the pin of a partition with a window.
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from mnc.workers.progress import Progress, Worker
+from mnc.workers.progress import ConsumerProgress, Worker
 
 
 class PartitionView(NamedTuple):
@@ -49,7 +49,7 @@ def partition_views(worker: Worker) -> Sequence[PartitionView]:
     return sorted(views, key=lambda it: it.partition)
 
 
-def answering(worker: Worker) -> Mapping[str, Progress]:
+def answering(worker: Worker) -> Mapping[str, ConsumerProgress]:
     """Return the partitions whose state is known, by their consumers' names."""
     return {
         it.consumer.name: it for it in worker.partitions if it.consumer.name not in worker.silent
@@ -68,7 +68,7 @@ def estimate_replicas(worker: Worker) -> int | None:
     return max(counts, default=None)
 
 
-def _is_in_call(progress: Progress) -> bool:
+def _is_in_call(progress: ConsumerProgress) -> bool:
     """Return whether a replica without a window is in a call, during which it doesn't pull.
 
     During a failed change's backoff, the change is unacknowledged too, but the replica pulls.

@@ -97,7 +97,7 @@ async def test_a_renewed_marker_does_not_hide_a_late_event_of_the_previous_owner
         found = await search(*arguments, **options)
         (event,) = batch_of(port, 2).events
         server.publish(Message(event.subject, event.payload))
-        await port.gauge.read(max_age_s=0)
+        await port.estimator.read(max_age_s=0)
         return found
 
     async with _owner(server) as former:

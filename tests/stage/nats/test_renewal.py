@@ -73,7 +73,7 @@ class _Stream:
         self._markers[collection] = StoredMarker.decode(message)
 
     async def own(self, collection, *, age_s=0):
-        await self.renewal.lookup.gauge.read()
+        await self.renewal.lookup.estimator.read()
         self._put(collection, _PAYLOAD, age_s=age_s)
         marker = TrackedMarker(collection)
         await self.renewal.read(marker)

@@ -33,6 +33,6 @@ async def test_the_mongodb_health_check_waits_for_collections_to_start(
     parts = {name: Mock() for name in ServiceProbes.__dataclass_fields__}
     parts["mongo"].check = AsyncMock()
     parts["session"].last_error = nats_error
-    parts["lanes"].unwell = lanes
+    parts["lanes"].unhealthy = lanes
     await ServiceProbes(**parts).checks["mongo"]()
     assert trio.current_time() - started_at == pytest.approx(healthy_s, abs=0.1)

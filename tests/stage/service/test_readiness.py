@@ -57,7 +57,7 @@ async def test_readiness_matches_the_state_of_a_lane_after_any_sequence_of_trans
         await trio.sleep(6)
         reason = why_unready(lane)
         assert [it.sentence for it in problems.unready_because()] == ([reason] if reason else [])
-        assert list(lanes.unwell()) == ([lane] if reason else [])
+        assert list(lanes.unhealthy()) == ([lane] if reason else [])
     lanes.close(ns("users"))
     lane.capture_stalled(_AWAY)
     assert [it.sentence for it in problems.unready_because()] == []

@@ -16,7 +16,7 @@ from tests.stage.simulation.world import BUSY, QUIET, World
 from trio_util import run_and_cancelling
 
 from mnc.errors import CheckpointError
-from mnc.nats.read import stream_gauge
+from mnc.nats.read import distance_estimator
 
 _HEALING_S = 60
 """The longest backoff of a lane, and a round of checkpoints or renewals."""
@@ -29,8 +29,8 @@ _NEAR_BYTES = 40_000
 async def running_cluster(setup, note=lambda _: None):
     """Yield a `World` whose instances are ready and own all collections. Needs virtual time."""
     with ExitStack() as patches:
-        patches.enter_context(patch.object(stream_gauge, "_FILE_BYTES", _NEAR_BYTES))
-        patches.enter_context(patch.object(stream_gauge, "_BYTES_PER_MARKER", 0))
+        patches.enter_context(patch.object(distance_estimator, "_FILE_BYTES", _NEAR_BYTES))
+        patches.enter_context(patch.object(distance_estimator, "_BYTES_PER_MARKER", 0))
         patches.enter_context(_in_trio(time, "time", unix_time))
         patches.enter_context(_in_trio(os, "urandom", random.Random(0).randbytes))  # for UUIDs
         async with trio.open_nursery() as nursery:

@@ -18,7 +18,7 @@ from mnc.encode.subject import SubjectTemplate
 from mnc.errors import ConfigError
 from mnc.model import StreamSeq
 from mnc.verification.message_reader import GONE, MessageReader, Version
-from mnc.verification.state import Progress, VerificationState
+from mnc.verification.state import VerificationProgress, VerificationState
 from mnc.verification.verify import judge
 
 _ENVIRON = {"MONGO_URI": "mongodb://127.0.0.1/test", "MONGO_WATCH_COLLECTIONS": "users"}
@@ -176,7 +176,7 @@ def test_verify_matches_documents_to_messages_by_id_and_content(tmp_path):
             (StreamSeq(number), Version("insert", str(number), b"%d" % number))
             for number in range(1, 1202)
         ]
-        state.store(versions, Progress(emptied_at=StreamSeq(5)))
+        state.store(versions, VerificationProgress(emptied_at=StreamSeq(5)))
         documents = [(str(number), b"%d" % number) for number in range(1, 1301)]
         documents[600:600] = [("700", b"another")]
         found = state.match(documents)
@@ -219,6 +219,6 @@ def test_verify_compares_a_document_with_its_latest_message(tmp_path):
         versions = [
             (StreamSeq(number), Version("update", "a", b"%d" % number)) for number in (1, 2, 3)
         ]
-        state.store(versions, Progress())
-        state.store(versions[:1], Progress())
+        state.store(versions, VerificationProgress())
+        state.store(versions[:1], VerificationProgress())
         assert state.match([("a", b"1"), ("a", b"3")]) == [False, True]

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 from mnc.config import load_settings
 from mnc.nats.config.stream_info import StreamConfig
 from mnc.nats.read.durable_consumers import ListedConsumer, Unacknowledged
-from mnc.workers.progress import Progress, Worker
+from mnc.workers.progress import ConsumerProgress, Worker
 
 DAY_S = 86_400
 SETTINGS = load_settings({"MONGO_URI": "mongodb://127.0.0.1/shop", "MONGO_WATCH_COLLECTIONS": "*"})
@@ -70,7 +70,7 @@ def watch(times_s, *partitions):
             state = SimpleNamespace(first_seq=facts.get("first_seq", 1), last_seq=10**9)
             info = SimpleNamespace(broker_time_s=at_s, state=state, config=_CONFIG)
             had_backlog = number in watched and watched[number].consumer.backlog
-            progress = watched.setdefault(number, Progress(consumer, retention_s=9 * DAY_S))
+            progress = watched.setdefault(number, ConsumerProgress(consumer, retention_s=9 * DAY_S))
             progress.update(consumer, info, is_purged=False)
             if had_backlog and consumer.backlog and progress.oldest is None:
                 oldest = Unacknowledged(consumer.next_seq, facts.get("stored_s", 0), True, "", 0)

@@ -133,7 +133,7 @@ export class Attempts {
   }
 
   /**
-   * Call the handler, and return its error if that is down to a single change.
+   * Call the handler, and return the error only if the call had one change.
    *
    * @param {Call} call
    * @param {DeliveredChange[]} changes

@@ -10,6 +10,6 @@
 
 The last two only save CPU and latency; add nothing else for speed. Without them, `ChangeCursor`
 would still work through the public `command`, which contract tests cover.
-`patience` uses nothing private: it has the growing deadlines of `liveness` and of the layers above.
+`adaptive_timeout` uses nothing private: it has the deadlines of `liveness` and of the layers above.
 `.ci/newest_drivers` shows whether a new version of pymongo breaks anything here.
 """

@@ -39,10 +39,10 @@ from mnc.nats.markers.marker_placement import (
 )
 from mnc.nats.markers.position_markers import LastPositions, last_positions
 from mnc.nats.markers.rollup_guard import RollupGuard
+from mnc.nats.read.distance_estimator import DistanceEstimator
 from mnc.nats.read.durable_consumers import ConsumerLister
 from mnc.nats.read.lookup import MessageLookup
 from mnc.nats.read.oldest_event import has_removed, reaches_back
-from mnc.nats.read.stream_gauge import StreamGauge
 from mnc.nats.setup.publishing_mode import keeps_markers
 from mnc.position.model import Marker, StreamPosition
 
@@ -103,13 +103,13 @@ class ReleasedMarkers:
         api: StreamApi,
         subjects: StreamSubjects,
         *,
-        gauge: StreamGauge | None = None,
+        estimator: DistanceEstimator | None = None,
         lister: ConsumerLister | None = None,
     ) -> None:
         self._api = api
         self._subjects = subjects
-        self._lookup = MessageLookup(api, is_exclusive=True, gauge=gauge)
-        self._gauge = self._lookup.gauge
+        self._lookup = MessageLookup(api, is_exclusive=True, estimator=estimator)
+        self._estimator = self._lookup.estimator
         self._guard = RollupGuard(self._lookup, lister or ConsumerLister(api))
         self._look = BatchedCalls(self._look_once)
         """Collections that are released together share a look."""
@@ -155,7 +155,7 @@ class ReleasedMarkers:
             placement = FIRST
             if last is not None:
                 await self._guard.look()
-                placement = self._placement_after(PlacedMarker.of(last, self._gauge))
+                placement = self._placement_after(PlacedMarker.of(last, self._estimator))
             with suppress(FenceLostError):
                 await self._store(subject, payload, fence or NO_MESSAGE, placement.headers)
                 self._placed.pop(subject, None)
@@ -176,14 +176,14 @@ class ReleasedMarkers:
         last = await self._read(subject)
         if last is None:
             return None
-        await self._gauge.read()
+        await self._estimator.read()
         if known is None or known.place.stream_seq != last.stream_seq:
-            known = PlacedMarker.of(last, self._gauge)
+            known = PlacedMarker.of(last, self._estimator)
         if not self._is_due(known):
             return known
         await self._guard.look()
         placement = self._placement_after(known)
-        if placement is not ROLLED_UP and not needs_copy(known, self._gauge):
+        if placement is not ROLLED_UP and not needs_copy(known, self._estimator):
             return known
         payload = last.encode_renewed(covers=last.content.covers)
         with suppress(FenceLostError):
@@ -191,11 +191,11 @@ class ReleasedMarkers:
         return None
 
     def _is_due(self, marker: PlacedMarker) -> bool:
-        return needs_copy(marker, self._gauge) or self._needs_cleanup(marker)
+        return needs_copy(marker, self._estimator) or self._needs_cleanup(marker)
 
     def _needs_cleanup(self, marker: PlacedMarker) -> bool:
-        is_over_budget = marker.predecessors > budget(self._gauge)
-        return needs_cleanup(marker, self._gauge, is_over_budget=is_over_budget)
+        is_over_budget = marker.predecessors > budget(self._estimator)
+        return needs_cleanup(marker, self._estimator, is_over_budget=is_over_budget)
 
     def _placement_after(self, marker: PlacedMarker) -> Placement:
         return self._guard.placement_in_round(marker, is_cleanup=self._needs_cleanup(marker))
@@ -231,13 +231,13 @@ class ReleasedMarkers:
 
     async def _headers_of_released(self, stored: StoredMarker) -> Mapping[str, str]:
         """Return the headers of a subject's final marker. A release is too rare to need a rest."""
-        guard, gauge = self._guard, self._gauge
+        guard, estimator = self._guard, self._estimator
         await self._look(None)
-        placed = PlacedMarker.of(stored, gauge)
-        if allows_appending(gauge.info.config) and (
-            gauge.is_far(placed.oldest) or guard.endangered_by(placed)
+        placed = PlacedMarker.of(stored, estimator)
+        if allows_appending(estimator.info.config) and (
+            estimator.is_far(placed.oldest) or guard.endangered_by(placed)
         ):
-            return appended_to(placed, gauge).headers
+            return appended_to(placed, estimator).headers
         return {**ROLLED_UP.headers, TTL: _RELEASED_TTL if guard.allows_expiry(placed) else "never"}
 
     async def _look_once(self, calls: Sequence[None]) -> Sequence[None]:

@@ -5,11 +5,11 @@
 | `lookup` | single messages, without their large payloads |
 | `durable_consumers` | the backlog of users' consumers |
 | `oldest_event` | how far retention has got |
-| `stream_gauge` | how many bytes a stream has stored after a message |
+| `distance_estimator` | how many bytes a stream has stored after a message |
 | `tail` | all messages in order, across broken connections |
 | `stream_end` | whether a consumer on a replica has really reached the end |
 | `stretches` | the parts of a large stream that have the messages of a filter |
-| `backlog` | those parts, read and merged in order |
+| `range_reader` | those parts, read and merged in order |
 | `consumer` | batches from an ephemeral consumer |
 | `pull` | the creation of consumers, pull requests, and the messages that they deliver |
 """

@@ -65,7 +65,7 @@ class ProblemList:
         return [*causes, *blocking] if blocking else []
 
     def _of_lanes(self) -> Iterator[Problem]:
-        return filter(None, (lane.problem() for lane in tuple(self.lanes.unwell())))
+        return filter(None, (lane.problem() for lane in tuple(self.lanes.unhealthy())))
 
 
 def _ask(sources: Iterable[Source]) -> Iterator[Problem]:

@@ -7,8 +7,8 @@ from types import SimpleNamespace
 import pytest
 from pymongo.errors import NetworkTimeout, OperationFailure, ServerSelectionTimeoutError
 
-from mnc.mongo.pymongo_internals import liveness, patience
-from mnc.mongo.pymongo_internals.patience import Patience
+from mnc.mongo.pymongo_internals import adaptive_timeout, liveness
+from mnc.mongo.pymongo_internals.adaptive_timeout import AdaptiveTimeout
 
 _LARGE = 8_000_000
 
@@ -68,7 +68,7 @@ class _Link:
 def link(monkeypatch):
     link = _Link()
     monkeypatch.setattr(liveness, "time", link)
-    monkeypatch.setattr(patience, "time", link)
+    monkeypatch.setattr(adaptive_timeout, "time", link)
     return link
 
 
@@ -127,7 +127,7 @@ def test_the_limits_stay_longer_for_as_long_as_replies_are_slow(link, answer, si
     ],
 )
 def test_a_deadline_only_grows_if_more_time_may_help(link, error, took_s, factor):
-    shared = Patience()
+    shared = AdaptiveTimeout()
     with suppress(type(error)), shared.attempt(5), shared.attempt(5):
         link.now_s += took_s
         raise error
@@ -135,7 +135,7 @@ def test_a_deadline_only_grows_if_more_time_may_help(link, error, took_s, factor
 
 
 def test_a_deadline_returns_to_normal_once_calls_are_quick(link):
-    shared = Patience()
+    shared = AdaptiveTimeout()
     shared.note_missed(1)
     for took_s, factor in (8, 2), (4, 1):
         for _ in range(40):

@@ -24,7 +24,7 @@ from mnc.nats.markers.marker_placement import (
     needs_cleanup,
     needs_copy,
 )
-from mnc.nats.read.stream_gauge import StreamGauge
+from mnc.nats.read.distance_estimator import DistanceEstimator
 from mnc.position.model import Marker, Position
 
 _MB = 10**6
@@ -38,7 +38,7 @@ class _Stream:
 
     def __init__(self, *, markers=2, messages=10**6, size_bytes=1000 * _MB, max_age_s=0, **limits):
         self.state = {"last_seq": messages, "messages": messages, "bytes": size_bytes}
-        self.gauge = StreamGauge(self, counts_markers=True)
+        self.estimator = DistanceEstimator(self, counts_markers=True)
         self._markers = markers
         self._config = {"retention": "limits", "storage": "file", "max_age": max_age_s * 10**9}
         self._config |= limits
@@ -58,19 +58,19 @@ class _Stream:
     async def idle(self, seconds):
         for _ in range(seconds // 10):
             await trio.sleep(10)
-            await self.gauge.read(max_age_s=0)
+            await self.estimator.read(max_age_s=0)
 
     async def found(self, *, behind=0, age_s=3600):
-        await self.gauge.read(max_age_s=0)
+        await self.estimator.read(max_age_s=0)
         seq, stored_at_s = self.state["last_seq"] - behind, trio.current_time() - age_s
         payload = MarkerContent(Marker(position=Position(token=token(1)))).encode()
         message = StreamMessage("cs_position.a", seq, stored_at_s, ROLLED_UP.headers, payload)
-        return PlacedMarker.of(StoredMarker.decode(message), self.gauge)
+        return PlacedMarker.of(StoredMarker.decode(message), self.estimator)
 
     def verdict(self, marker):
-        if not needs_copy(marker, self.gauge):
+        if not needs_copy(marker, self.estimator):
             return "keep"
-        return "renew" if is_cheap_to_replace(marker, self.gauge) else "append"
+        return "renew" if is_cheap_to_replace(marker, self.estimator) else "append"
 
 
 @virtual_time
@@ -125,7 +125,7 @@ async def test_new_messages_make_a_marker_due_for_rewriting_even_if_the_stream_s
     await stream.grow(messages=10_000, size_bytes=10 * _MB, expired=True)
     by_itself = await stream.found()
     assert [stream.verdict(it) for it in (by_others, by_itself)] == ["renew", "keep"]
-    stream.gauge.note_published(10 * _MB, messages=1)
+    stream.estimator.note_published(10 * _MB, messages=1)
     assert stream.verdict(by_itself) == "renew"
 
 
@@ -160,9 +160,9 @@ async def test_a_marker_is_rewritten_after_a_quarter_of_the_streams_max_age():
     A starting nats-server removes all messages older than `max_age`, including markers.
     """
     stream = _Stream(max_age_s=8 * _DAY_S)
-    assert not needs_copy(await stream.found(age_s=_DAY_S), stream.gauge)
-    assert needs_copy(await stream.found(age_s=3 * _DAY_S), stream.gauge)
-    assert needs_copy(await stream.found(behind=500_000, age_s=3 * _DAY_S), stream.gauge)
+    assert not needs_copy(await stream.found(age_s=_DAY_S), stream.estimator)
+    assert needs_copy(await stream.found(age_s=3 * _DAY_S), stream.estimator)
+    assert needs_copy(await stream.found(behind=500_000, age_s=3 * _DAY_S), stream.estimator)
 
 
 @pytest.mark.parametrize(
@@ -183,9 +183,9 @@ async def test_cleanup_of_superseded_markers_depends_on_the_age_and_distance_of_
     stream = _Stream()
     oldest, last = await stream.found(behind=behind, age_s=age_s), await stream.found(age_s=0)
     marker = last._replace(superseded=Superseded(1, oldest.place))
-    assert not is_cheap_to_replace(marker, stream.gauge)
-    assert needs_cleanup(marker, stream.gauge, is_over_budget=False) == expected
-    assert needs_cleanup(marker, stream.gauge, is_over_budget=True)
+    assert not is_cheap_to_replace(marker, stream.estimator)
+    assert needs_cleanup(marker, stream.estimator, is_over_budget=False) == expected
+    assert needs_cleanup(marker, stream.estimator, is_over_budget=True)
 
 
 @pytest.mark.parametrize(
@@ -207,7 +207,7 @@ async def test_the_allowed_number_of_superseded_markers_depends_on_stream_size_a
     A large stream may keep more, and a nearly full one fewer. Above a first threshold they are
     cleaned up, and above a second one they are cleaned up even if that delays publishing.
     """
-    gauge = _Stream(**options).gauge
-    await gauge.read()
-    assert budget(gauge) == allowed
-    assert [is_crowded(it, gauge) for it in (crowd, crowd + 1)] == [False, True]
+    estimator = _Stream(**options).estimator
+    await estimator.read()
+    assert budget(estimator) == allowed
+    assert [is_crowded(it, estimator) for it in (crowd, crowd + 1)] == [False, True]
