@@ -34,13 +34,18 @@ _INDEX = "docs/index"
 
 
 def _add_menu(app: Sphinx, page: str, source: list[str]) -> None:
-    if page != root_doc:
-        return
     index = (Path(app.srcdir) / f"{_INDEX}.md").read_text()
-    source[0] += _toctree([_INDEX])
-    for group in index.split("\n## ")[1:]:
-        pages = [normpath(f"docs/{it}") for it in re.findall(r"\]\(([\w./-]+)\.md\)", group)]
-        source[0] += _toctree(pages, ":caption: " + group.partition("\n")[0])
+    if page == root_doc:
+        source[0] += _toctree([_INDEX])
+        for group in index.split("\n## ")[1:]:
+            source[0] += _toctree(_listed_in(group), ":caption: " + group.partition("\n")[0])
+    elif page not in {_INDEX, *_listed_in(index)}:
+        # This page only leads a released link to another page.
+        source[0] = f"---\norphan: true\nnosearch: true\n---\n{source[0]}"
+
+
+def _listed_in(text: str) -> list[str]:
+    return [normpath(f"docs/{it}") for it in re.findall(r"\]\(([\w./-]+)\.md\)", text)]
 
 
 def _toctree(pages: list[str], *options: str) -> str:

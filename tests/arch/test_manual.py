@@ -9,6 +9,7 @@ import click
 import pytest
 from generate.manual import FOLDER, rewritten
 from generate.monitoring.alerts import groups
+from tests.support.manual import pages_with_content
 
 from mnc.cli import main
 from mnc.problems import Kind
@@ -93,7 +94,7 @@ def test_the_index_lists_each_manual_page_exactly_once():
     """The menu of the documentation site is generated from that list."""
     index = FOLDER / "index.md"
     listed = re.findall(r"\]\(([\w./-]+\.md)\)", index.read_text())
-    assert sorted([index, *((FOLDER / name).resolve() for name in listed)]) == sorted(_PAGES)
+    assert sorted([index, *((FOLDER / name).resolve() for name in listed)]) == pages_with_content()
 
 
 def test_troubleshooting_quotes_real_error_messages():

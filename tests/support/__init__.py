@@ -24,6 +24,7 @@
 | `earlier_connector` | what the predecessor of `mnc` leaves behind |
 | `sinks` | `mnc-postgres` as a process |
 | `consumers` | the clients and examples, installed as a user does |
+| `manual` | the manual's blocks of code |
 | `publishers` | publishers for a real or a fake stream |
 
 | Workloads | |

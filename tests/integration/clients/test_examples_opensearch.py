@@ -1,4 +1,4 @@
-"""The OpenSearch example, set up by the commands in docs/opensearch.md, on a real server."""
+"""The OpenSearch example, set up by the commands in docs/sinks.md, on a real server."""
 
 import json
 import os
@@ -7,7 +7,6 @@ import re
 import signal
 import subprocess
 import sys
-import textwrap
 from datetime import UTC, datetime
 from pathlib import Path
 from uuid import UUID
@@ -15,6 +14,7 @@ from uuid import UUID
 import pytest
 from bson import Binary, Decimal128, ObjectId
 from tests.support.jetstream import ask_jetstream
+from tests.support.manual import code_blocks, settings_for_a_sink
 from tests.support.missing import require_program
 from tests.support.opensearch import BulkProxy, running_opensearch
 from tests.support.sinks import CLIENT_PATH
@@ -28,8 +28,7 @@ pytestmark = [*NIGHTLY]
 
 _ROOT = Path(__file__).parents[3]
 _EXAMPLE = _ROOT / "examples" / "opensearch"
-_BLOCKS = re.findall(r"```sh\n(.*?) *```", (_ROOT / "docs/opensearch.md").read_text(), re.DOTALL)
-_SETTINGS, _INSTALL, _CREATE, _RUN, _SEARCH = map(textwrap.dedent, _BLOCKS)
+_INSTALL, _CREATE, _RUN, _SEARCH = code_blocks("sinks.md", "Sync an OpenSearch index")
 _TIMEOUT_S = 300  # several of the worker's longest backoffs
 
 _ADA = ObjectId()
@@ -122,7 +121,7 @@ def _wait(condition, what):
 @pytest.fixture
 def empty_shop(deploy, opensearch, packages, start_process):
     require_program("curl")
-    settings = dict(re.findall(r"(\w+)=(\S+)", _SETTINGS))
+    settings = settings_for_a_sink()
     deployment = deploy(collections=["orders", "customers"], make_stream=False, **settings)
     with BulkProxy(opensearch.url).running() as proxy:
         yield Shop(deployment, opensearch, proxy, packages, start_process)

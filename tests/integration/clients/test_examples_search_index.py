@@ -2,7 +2,6 @@
 
 import json
 import os
-import re
 import subprocess
 import sys
 import threading
@@ -18,6 +17,7 @@ from tests.conformance.harness import nats_config
 from tests.support.consumers import copy_clients, require_current_node, run_tool
 from tests.support.http_client import HTTP_OPTIONS
 from tests.support.jetstream import ask_jetstream, publish_message
+from tests.support.manual import settings_for_a_sink
 from tests.support.programs import install_meilisearch
 from tests.support.servers import login
 from tests.support.soak import variants
@@ -27,9 +27,7 @@ from mnc.embedded.servers import ServerProcess, free_port
 from mnc.encode.bson_json import to_plain_json
 
 _API_KEY = "a-key-for-this-test-only"
-_GUIDE = (Path(__file__).parents[3] / "docs" / "sinks.md").read_text()
-_EXPORTS = " ".join(re.findall("^export (.*)", _GUIDE, re.MULTILINE)).split()
-_SETTINGS = {"NATS_STREAM_NAME": "cs", **dict(each.split("=") for each in _EXPORTS)}
+_SETTINGS = {"NATS_STREAM_NAME": "cs", **settings_for_a_sink()}
 _PLAIN = _SETTINGS | {"NATS_PAYLOAD": "document"}
 
 

@@ -2,14 +2,12 @@
 
 import asyncio
 import math
-import re
 import threading
 import time
 from collections import defaultdict
 from contextlib import contextmanager
 from email.utils import formatdate
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-from pathlib import Path
 from types import ModuleType
 
 import httpx
@@ -17,15 +15,15 @@ import mnc_client
 import nats
 from tests.conformance.services import TIMEOUT_S, start_stream
 from tests.support.asyncio_loop import run_asyncio
+from tests.support.manual import service_recipes
 from tests.support.waiting import wait_until
 
 __all__ = ["start_stream"]
 
 
 def _service(**names):
-    page = (Path(__file__).parents[3] / "docs" / "recipes.md").read_text()
     service = ModuleType("service")
-    exec("\n".join(re.findall(r"```python\n(.*?)```", page, re.DOTALL)), vars(service))  # noqa: S102
+    exec(service_recipes("python"), vars(service))  # noqa: S102
     vars(service).update(names)
     return service
 

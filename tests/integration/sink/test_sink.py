@@ -5,7 +5,6 @@ import re
 import shlex
 import signal
 import sys
-import textwrap
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
@@ -17,6 +16,7 @@ from pymongo import MongoClient
 from tests.support.consumers import copy_clients, run_tool
 from tests.support.guarded import DATABASE, guarded_mongod
 from tests.support.jetstream import ask_jetstream
+from tests.support.manual import code_blocks, settings_for_a_sink
 from tests.support.postgres import running_postgres
 from tests.support.sinks import OPERATIONS, TIMEOUT_S, wait_until_equal
 from tests.support.waiting import wait_until
@@ -226,16 +226,9 @@ def test_configuration_mistakes_make_the_sink_exit_with_an_explanation(make_worl
 # --- from an existing collection to a verified table, with only the manual -----------------------
 
 
-def _blocks(page, heading):
-    """Return the blocks of code between a heading and the next one."""
-    text = (_ROOT / "docs" / page).read_text().partition(f"# {heading}\n")[2]
-    section = re.split(r"^#+ ", text, flags=re.MULTILINE)[0]
-    return [textwrap.dedent(each) for each in re.findall(r"```\w*\n(.*?) *```", section, re.DOTALL)]
-
-
 def _users_of_nats():
-    of_mnc = _blocks("settings.md", "Permissions in NATS")[0].replace("<bucket>", "users")
-    of_sink = _blocks("clients.md", "Permissions")[0]
+    of_mnc = code_blocks("settings.md", "Permissions in NATS")[0].replace("<bucket>", "users")
+    of_sink = code_blocks("clients.md", "Permissions")[0]
     return f"""no_auth_user: operator
     authorization {{ users: [
         {{user: operator, password: operator}}
@@ -286,9 +279,9 @@ def test_the_manuals_commands_for_reporting_monitoring_and_nightly_verification_
     make_world, start_process
 ):
     """An analyst's role can run the join and the monitoring query, but can't read raw tables."""
-    _, join, grants = _blocks("postgres.md", "Query the tables")
-    (monitoring,) = _blocks("postgres.md", "Monitor the sink")
-    _, rejected = _blocks("postgres.md", "Documents that Postgres rejects")
+    _, join, grants = code_blocks("postgres.md", "Query the tables")
+    (monitoring,) = code_blocks("postgres.md", "Monitor the sink")
+    _, rejected = code_blocks("postgres.md", "Documents that Postgres rejects")
     world, key = make_world(collections=["users", "orders"]), ObjectId()
     world.users.insert_one({"_id": key, "name": "Ada"})
     order = {"userId": key, "total": Decimal128("12.50"), "placed": datetime.now(UTC)}
@@ -324,7 +317,7 @@ def test_the_manuals_commands_for_reporting_monitoring_and_nightly_verification_
     path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
     snapshots = start_process(["bash", "-c", command], world.deployment.settings | {"PATH": path})
     assert (snapshots.exit_code(), snapshots.said.count("published")) == (0, 2), snapshots.said
-    for line in _blocks("postgres.md", "Verify a table")[1].splitlines():
+    for line in code_blocks("postgres.md", "Verify a table")[1].splitlines():
         program, *arguments = line.split()
         if program == "mnc":
             assert world.deployment.run(*arguments).returncode == 0
@@ -345,7 +338,7 @@ def test_the_manuals_sql_shows_arrays_as_rows_and_keeps_deleted_documents(make_w
     sink.wait_for("the table is complete")
     world.query(world.views("orders"), as_tenant=True)
     for heading in ("Arrays as rows", "Keep deleted documents"):
-        world.query(*_blocks("postgres.md", heading), as_tenant=True)
+        world.query(*code_blocks("postgres.md", heading), as_tenant=True)
 
     def expect(items, *, deleted):
         world.wait_for_rows("select id::int from orders_deleted order by 1", [*zip(deleted)])
@@ -395,7 +388,7 @@ def test_a_sink_set_up_from_the_manual_stays_correct_when_each_component_crashes
     All logins have the least privileges. At the end, the expiry of events that the sink has already
     read must cause no error.
     """
-    publish, snapshot, role, install, check = _blocks("postgres.md", "Start the sink")
+    publish, snapshot, role, install, check = code_blocks("postgres.md", "Start the sink")
     nats = start_own_nats(tmp_path / "nats", extra_config=_users_of_nats())
     with (
         guarded_mongod(tmp_path / "mongodb") as mongod,
@@ -413,9 +406,10 @@ def test_a_sink_set_up_from_the_manual_stays_correct_when_each_component_crashes
             MONGO_URI=mongod.uri_of("minimal"),
             NATS_SERVER_URL=nats.url.replace("//", "//mnc:for-mnc@"),
             NATS_STREAM_NAME="cs",
+            **settings_for_a_sink(),
         )
         shell = _Shell(deployment, start_process, tmp_path, {4222: nats.port, 5432: postgres.port})
-        _, _, connector, _ = map(shell.run, (publish + snapshot).splitlines())
+        _, connector, _ = map(shell.run, (publish + snapshot).splitlines())
         postgres.query(role, as_tenant=True)
         *_, sink = map(shell.run, install.splitlines())
         sink.wait_for("the table is complete")

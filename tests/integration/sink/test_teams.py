@@ -11,16 +11,12 @@ from mnc_client import WorkerState
 from tests.support.asyncio_loop import run_asyncio
 from tests.support.forked import run_mnc
 from tests.support.jetstream import ask_jetstream, last_of_subject
+from tests.support.manual import service_recipes
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.short_timers("requests", "watches")
 
 _DOCS = Path(__file__).parents[3] / "docs"
-
-
-def _recipes(language):
-    blocks = re.findall(rf"```{language}\n(.*?)```", (_DOCS / "recipes.md").read_text(), re.DOTALL)
-    return "\n".join(blocks)
 
 
 def _variables(name):
@@ -35,7 +31,9 @@ class _Shop:
         self.world, self.deployment = world, world.deployment
         self.connectors, self.orders, self.receivers = [], 0, {}
         self.mails, self.service = [], ModuleType("service")
-        code = _recipes("python").replace('"cs", "orders", "tracker"', '"copies", "orders", "new"')
+        code = service_recipes("python").replace(
+            '"cs", "orders", "tracker"', '"copies", "orders", "new"'
+        )
         exec(code, vars(self.service))  # noqa: S102
         vars(self.service).update(send_mail=self._send_mail, statuses=self.deployment.db.statuses)
 
@@ -78,7 +76,7 @@ def test_a_mailer_an_audit_log_a_bucket_a_table_and_a_backfill_coexist(
     deployment.settings |= _variables("shared")
     world.env["NATS_STREAM_NAME"] = "copies"
     deployment.db.create_collection("orders", changeStreamPreAndPostImages={"enabled": True})
-    (config := tmp_path / "mnc.toml").write_text(_recipes("toml").partition("\n")[2])
+    (config := tmp_path / "mnc.toml").write_text(service_recipes("toml").partition("\n")[2])
     shop.connect({"MNC_CONFIG": str(config)})
     run_asyncio(_add_teams(shop))
 
@@ -116,7 +114,7 @@ async def _add_teams(shop):
         shop.sell(table=lambda _: len(shop.world.query(paid)) == shop.orders)
 
     def backfill():
-        shop.run(_variables("copies"), *_recipes("sh").split()[1:])
+        shop.run(_variables("copies"), *service_recipes("sh").split()[1:])
         shop.sell(new=lambda _: service.statuses.count_documents({"status": "paid"}) == shop.orders)
 
     async with await nats.connect(shop.deployment.nats_url) as client, asyncio.TaskGroup() as tasks:

@@ -1,8 +1,7 @@
-"""The code of docs/recipes.md, run as one service on the servers of `mnc up`."""
+"""The recipes for services in docs/recipes.md, run as one service on the servers of `mnc up`."""
 
 import asyncio
 import os
-import re
 import sys
 from functools import partial
 from pathlib import Path
@@ -14,16 +13,12 @@ from mnc_client import WorkerState, make_change
 from pymongo import MongoClient
 from tests.support.asyncio_loop import run_asyncio
 from tests.support.forked import run_mnc
+from tests.support.manual import service_recipes
 from tests.support.waiting import wait_until
 
 from mnc.embedded.programs import install
 
-_PAGE = (Path(__file__).parents[3] / "docs" / "recipes.md").read_text()
 _MESSY = ({"_id": "bare"}, {"_id": "odd", "status": [1, {}]}, {"_id": "guest", "status": "paid"})
-
-
-def _code(language):
-    return "\n".join(re.findall(rf"```{language}\n(.*?)```", _PAGE, re.DOTALL))
 
 
 async def _until(condition, what):
@@ -32,7 +27,7 @@ async def _until(condition, what):
 
 def _service(**names):
     service = ModuleType("service")
-    exec(_code("python"), vars(service))  # noqa: S102
+    exec(service_recipes("python"), vars(service))  # noqa: S102
     vars(service).update(names)
     return service
 
@@ -77,7 +72,9 @@ def test_a_service_mails_once_retries_what_failed_and_is_backfilled(tmp_path, mo
     install()
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("PATH", str(Path(sys.executable).parent), prepend=os.pathsep)
-    (config := tmp_path / "mnc.toml").write_text(_code("toml") + "mongo_query = '{\"gone\": null}'")
+    (config := tmp_path / "mnc.toml").write_text(
+        service_recipes("toml") + "mongo_query = '{\"gone\": null}'"
+    )
     service = _service()
     with service.local_mnc() as (mongo_uri, nats_url), MongoClient(mongo_uri) as client:
         assert client.shop.orders.options() == {"changeStreamPreAndPostImages": {"enabled": True}}
@@ -120,7 +117,7 @@ async def _play(service, shop, nats_url, run):
 
         store.statuses.insert_one({"_id": "deleted long ago"})
         await start(service.run_tracker)
-        assert (await asyncio.to_thread(run, *_code("sh").split()[1:])).returncode == 0
+        assert (await asyncio.to_thread(run, *service_recipes("sh").split()[1:])).returncode == 0
         await _until(is_in_sync, "the backfill")
         for gone in (True, None):
             shop.orders.update_one({"_id": "ann"}, {"$set": {"gone": gone}})

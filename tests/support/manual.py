@@ -1,0 +1,38 @@
+"""The manual's pages and their blocks of code, for the tests that follow them as written."""
+
+import re
+import textwrap
+from pathlib import Path
+
+_ROOT = Path(__file__).parents[2]
+_DOCS = _ROOT / "docs"
+_POINTER = re.compile(r"# .+\n\nSee \[.+\]\(\S+\)\.\n")
+
+
+def pages_with_content():
+    """Return all pages, except those that only lead a released link to another page."""
+    pages = [*_ROOT.glob("*.md"), *_DOCS.glob("*.md")]
+    return sorted(it for it in pages if not _POINTER.fullmatch(it.read_text()))
+
+
+def code_blocks(page, heading):
+    """Return the blocks of code between a heading and the next one."""
+    text = (_DOCS / page).read_text().partition(f"# {heading}\n")[2]
+    section = re.split(r"^#+ ", text, flags=re.MULTILINE)[0]
+    return [textwrap.dedent(each) for each in re.findall(r"```\w*\n(.*?) *```", section, re.DOTALL)]
+
+
+def settings_for_a_sink():
+    """Return the variables that the guides to all sinks refer to."""
+    (exports,) = code_blocks("sinks.md", "Settings for a sink")
+    return dict(re.findall(r"(\w+)=(\S+)", exports))
+
+
+def service_recipes(language):
+    """Return the recipes for services as one program, configuration or script."""
+    text = (_DOCS / "recipes.md").read_text().partition("\n## Keep an audit log\n")[0]
+    blocks = re.findall(rf"```{language}\n(.*?)```", text, re.DOTALL)
+    if language == "toml":  # the recipe for a backfill asks for this line
+        operations = settings_for_a_sink()["MONGO_WATCH_OPERATIONS"]
+        blocks.append(f'mongo_watch_operations = "{operations}"\n')
+    return "\n".join(blocks)
