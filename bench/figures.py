@@ -6,6 +6,12 @@ import math
 from collections.abc import Iterable, Mapping, Sequence
 from statistics import median
 
+RAW = "raw change stream"
+"""The row of a client that only reads the change stream, and publishes nothing."""
+
+Rounds = Mapping[str, Sequence[Sequence[float | None]]]
+"""The figures of each round, by the name of their row. None stands for an empty cell."""
+
 
 def percentile(ordered: Sequence[float], share: float) -> float:
     """Return a percentile by the nearest rank. `share` is from 0 to 1, and `ordered` is sorted."""
@@ -18,17 +24,27 @@ def per_event_us(spent_s: float, events: int) -> float:
     return spent_s / events * 1e6
 
 
+def with_ratio_to_raw(rounds: Rounds) -> Rounds:
+    """Add a second column: the first one, a rate, divided by the median rate of the row `RAW`.
+
+    With one divisor for all rounds, a printed ratio is the quotient of two printed rates.
+    """
+    raw_per_s = median(figures[0] or 0 for figures in rounds[RAW])
+    return {
+        name: [(per_s, (per_s or 0) / raw_per_s, *rest) for per_s, *rest in of_name]
+        for name, of_name in rounds.items()
+    }
+
+
 def print_table(title: str, columns: Sequence[str], rows: Iterable[Sequence[str]]) -> None:
     """Print a title and a table in Markdown."""
     print(f"{title}:\n\n{markdown_table(columns, list(rows))}\n", flush=True)
 
 
-def print_medians(
-    title: str, formats: Mapping[str, str], rounds: Mapping[str, Sequence[Sequence[float | None]]]
-) -> None:
+def print_medians(title: str, formats: Mapping[str, str], rounds: Rounds) -> None:
     """Print a table with a row for each name in `rounds`, which has the medians of its rounds.
 
-    `formats` has the format of each column. A figure that is None leaves its cell empty.
+    `formats` has the format of each column.
     """
 
     def cell(form: str, figures: Sequence[float | None]) -> str:

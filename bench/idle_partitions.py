@@ -1,6 +1,6 @@
 """Measure what the partitions of an idle worker cost in its replica, in nats-server and in mnc.
 
-python -m bench.idle_partitions [--partitions 16 --partitions 64] [--seconds 60]
+python -m bench.idle_partitions [--partitions 16 --partitions 64] [--seconds 10] [--rounds 3]
 """
 
 from __future__ import annotations
@@ -8,8 +8,11 @@ from __future__ import annotations
 import asyncio
 import multiprocessing
 import time
+from collections import defaultdict
 from collections.abc import Sequence
 from contextlib import ExitStack
+from functools import partial
+from itertools import product
 from multiprocessing.sharedctypes import Synchronized
 from typing import Any
 
@@ -18,7 +21,7 @@ import nats
 from tests.support.nats_cluster import NODES
 from tests.support.waiting import wait_until
 
-from bench.figures import print_table
+from bench.figures import print_medians
 from bench.processes import CpuMeter, rss_mb
 from bench.python_client import find_client, import_client
 from bench.servers import STREAM, ReplicatedServers, Servers, fresh_servers, replicated_servers
@@ -27,32 +30,33 @@ _MESSAGES_PER_PARTITION = 10
 """A partition gets its pin with its first message."""
 
 _SETTLE_S = 10
-_COLUMNS = (
-    "NATS servers",
-    "partitions",
-    "requests a second",
-    "CPU: replica",
-    "NATS",
-    "mnc",
-    "memory: replica",
-    "NATS",
-)
+_COLUMNS = {
+    "requests a second": "{:,.0f}",
+    "CPU %: replica": "{:.1f}",
+    "CPU %: NATS": "{:.1f}",
+    "CPU %: mnc": "{:.1f}",
+    "MB: replica": "{:,.0f}",
+    "MB: NATS": "{:,.0f}",
+}
+_SETUPS = {"1 server": fresh_servers, "3 servers": partial(replicated_servers, round_trip_s=0)}
 
 
 @click.command()
 @click.option("--partitions", multiple=True, default=(1, 16, 64, 256), show_default=True)
-@click.option("--seconds", default=60, show_default=True, help="How long to measure each row.")
-def main(*, partitions: Sequence[int], seconds: int) -> None:
+@click.option("--seconds", default=10, show_default=True, help="How long to measure each row.")
+@click.option("--rounds", default=3, type=click.IntRange(min=1), show_default=True)
+def main(*, partitions: Sequence[int], seconds: int, rounds: int) -> None:
     """Print the cost of one Python replica with a window, after it has handled all messages."""
-    rows = []
-    for start_servers in fresh_servers, lambda: replicated_servers(round_trip_s=0):
-        for count in partitions:
-            with start_servers() as servers:
-                rows.append(_measure(servers, count, seconds))
-    print_table("an idle worker; NATS is the sum of its servers", _COLUMNS, rows)
+    measured = defaultdict[str, list[Sequence[float]]](list)
+    for setup, count in [*product(_SETUPS, partitions)] * rounds:
+        name = f"{setup}, {count} partition(s)"
+        click.echo(f"{name} ...", err=True)
+        with _SETUPS[setup]() as servers:
+            measured[name].append(_measure(servers, count, seconds))
+    print_medians("an idle worker; NATS is the sum of its servers", _COLUMNS, measured)
 
 
-def _measure(servers: Servers, partitions: int, seconds: int) -> Sequence[str]:
+def _measure(servers: Servers, partitions: int, seconds: int) -> Sequence[float]:
     nats_pids = [servers.nats_server.pid]
     if isinstance(servers, ReplicatedServers):
         nats_pids = [servers.cluster.server(it).pid for it in NODES]
@@ -83,12 +87,10 @@ def _measure(servers: Servers, partitions: int, seconds: int) -> Sequence[str]:
         if not replica.is_alive():
             raise click.ClickException(f"the replica exited with {replica.exitcode}")
         return (
-            str(len(nats_pids)),
-            str(partitions),
-            f"{(requests.value - before) / seconds:,.0f}",
-            *(f"{100 * it / seconds:.1f} %" for it in meter.spent_s().values()),
-            f"{rss_mb(pid):,.0f} MB",
-            f"{sum(map(rss_mb, nats_pids)):,.0f} MB",
+            (requests.value - before) / seconds,
+            *(100 * it / seconds for it in meter.spent_s().values()),
+            rss_mb(pid),
+            sum(map(rss_mb, nats_pids)),
         )
 
 

@@ -1,6 +1,6 @@
 """Measure an instance's peak memory in the scenarios that need the most.
 
-    python -m bench.memory [--megabytes 500] [--only NAME]
+    python -m bench.memory [--megabytes 500] [--only NAME] [--rounds 3]
 
 Each scenario has fresh servers and a connector of its own. The figure is the peak of the
 connector's resident memory. Then a new interpreter imports what `mnc serve` does, part by part, to
@@ -12,7 +12,8 @@ from __future__ import annotations
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Mapping, Sequence
 
 import click
 from tests.support.connector import ConnectorProcess
@@ -20,7 +21,7 @@ from tests.support.waiting import wait_until
 
 from bench.backlog import insert, store_positions
 from bench.documents import flat
-from bench.figures import print_table
+from bench.figures import print_medians, print_table
 from bench.processes import peak_rss_mb, rss_mb
 from bench.servers import Servers, fresh_servers
 
@@ -116,19 +117,17 @@ SCENARIOS: Mapping[str, _Scenario] = {
     "--megabytes", default=500, show_default=True, help="Total size of the 100 KB documents."
 )
 @click.option("--only", type=click.Choice(list(SCENARIOS)), help="Only run this scenario.")
-def main(*, megabytes: int, only: str | None) -> None:
+@click.option("--rounds", default=3, type=click.IntRange(min=1), show_default=True)
+def main(*, megabytes: int, only: str | None, rounds: int) -> None:
     """Print the connector's peak memory in each scenario."""
-    rows = []
-
-    for name, scenario in SCENARIOS.items():
-        if only in (None, name):
-            click.echo(f"{name} ...", err=True)
-            events, seconds, peak = measure_memory(scenario, megabytes, {})
-            rows.append((name, f"{events:,}", f"{seconds:.1f}", f"{peak:.0f}"))
-    print_table(
+    measured = defaultdict[str, list[Sequence[float]]](list)
+    for name in ([only] if only else [*SCENARIOS]) * rounds:
+        click.echo(f"{name} ...", err=True)
+        measured[name].append(measure_memory(SCENARIOS[name], megabytes, {}))
+    print_medians(
         f"Peak of resident memory, {megabytes:,} MB of documents of 100 KB",
-        ("scenario", "events", "seconds", "peak RSS MB"),
-        rows,
+        {"events": "{:,.0f}", "seconds": "{:.1f}", "peak RSS MB": "{:.0f}"},
+        measured,
     )
     print_table("What each import adds", ("part", "RSS MB"), _imports())
 

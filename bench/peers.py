@@ -1,6 +1,6 @@
 """Compare inserts into one collection with other connectors.
 
-    python -m bench.peers [--debezium FOLDER] [--events 60000] [--rounds 1]
+    python -m bench.peers [--debezium FOLDER] [--events 60000] [--rounds 3]
 
 The peers are the plain connector in Go (`bench/peer`, skipped without Go) and Debezium Server with
 its JetStream sink. FOLDER is the unpacked `debezium-server-dist` from Maven Central, which needs
@@ -24,7 +24,7 @@ import click
 from tests.support.connector import ConnectorProcess
 
 from bench.backlog import drain, insert, now, read_raw, store_positions
-from bench.figures import percentile, print_medians
+from bench.figures import RAW, percentile, print_medians, with_ratio_to_raw
 from bench.latency import measure_connector
 from bench.open_loop import Load
 from bench.peer_build import build_peer
@@ -36,10 +36,11 @@ _Prepare = Callable[[Servers], _Start]
 
 _COLLECTION = "orders"
 _RAW_READS = 3
+_Figures = Sequence[float | None]
 
 _COLUMNS = {
     "events /s": "{:,.0f}",
-    "relative to raw": "{:.2f}",
+    "relative to raw": "{:.3f}",
     "CPU µs": "{:,.0f}",
     "peak RSS MB": "{:,.0f}",
     "lone event: p50 ms": "{:.1f}",
@@ -62,7 +63,7 @@ _TUNED = {
     help="The folder of Debezium Server, with its run.sh.",
 )
 @click.option("--events", default=60_000, show_default=True, help="Inserts in the backlog.")
-@click.option("--rounds", default=1, type=click.IntRange(min=1), show_default=True)
+@click.option("--rounds", default=3, type=click.IntRange(min=1), show_default=True)
 def main(*, debezium: Path | None, events: int, rounds: int) -> None:
     """Print the throughput, cost and latency of each connector."""
     with tempfile.TemporaryDirectory(prefix="mnc-bench-") as folder:
@@ -72,14 +73,18 @@ def main(*, debezium: Path | None, events: int, rounds: int) -> None:
         if debezium is not None:
             connectors["Debezium"] = partial(_prepare_debezium, debezium, {})
             connectors["Debezium, tuned"] = partial(_prepare_debezium, debezium, _TUNED)
-        measured: dict[str, list[Sequence[float]]] = {name: [] for name in connectors}
+        measured: dict[str, list[_Figures]] = {name: [] for name in (RAW, *connectors)}
         for name, prepare in [*connectors.items()] * rounds:
             click.echo(f"{name} ...", err=True)
-            measured[name].append(_measure(prepare, events))
-    print_medians(f"A backlog of {events:,} inserts, then 100 inserts a second", _COLUMNS, measured)
+            raw_per_s, figures = _measure(prepare, events)
+            measured[RAW].append((raw_per_s, *(None for _ in figures[1:])))
+            measured[name].append(figures)
+    title = f"A backlog of {events:,} inserts, then 100 inserts a second"
+    print_medians(title, _COLUMNS, with_ratio_to_raw(measured))
 
 
-def _measure(prepare: _Prepare, events: int) -> Sequence[float]:
+def _measure(prepare: _Prepare, events: int) -> tuple[float, _Figures]:
+    """Return the rate of the raw change stream, and the connector's figures."""
     with fresh_servers() as servers:
         servers.create_stream()
         start, since = prepare(servers), now(servers.database)
@@ -91,9 +96,8 @@ def _measure(prepare: _Prepare, events: int) -> Sequence[float]:
         drained = drain(servers, start, events=events, keeps_running=True)
         lone = Load(per_s=100, seconds=20, warm_up_s=3, first=events)
         latencies_s = measure_connector(servers, _COLLECTION, lone).seconds
-    return (
+    return raw_per_s, (
         drained.per_s,
-        drained.per_s / raw_per_s,
         drained.cpu_us["connector"],
         drained.peak_rss_mb,
         *(percentile(latencies_s, share) * 1000 for share in (0.5, 0.99)),

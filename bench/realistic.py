@@ -4,7 +4,7 @@
 
 `bench.workload` describes the writes. The stream has three replicas, and the connectors are 2 ms
 away from both MongoDB and NATS. The run compares the working tree with the plain connector in Go
-(`bench/peer`, skipped without Go), and with the commit in `--against`. It takes about five minutes
+(`bench/peer`, skipped without Go), and with the commit in `--against`. It takes about seven minutes
 on two cores.
 
 First, each connector publishes the same backlog. Its throughput is divided by that of a client at
@@ -14,8 +14,8 @@ If the writer itself is late, the machine is saturated, and the latency says lit
 The busiest collection also has the consumers of `tests.support.bystanders`, unless the Go connector
 takes part: a worker needs markers, and all connectors must meet the same conditions.
 
-The versions of mnc alternate, because the speed of a shared core changes by the minute, and the
-tables show the median of the rounds. The Go connector is too slow for more than one round.
+The connectors alternate, because the speed of a shared core changes by the minute, and the tables
+show the median of the rounds.
 """
 
 from __future__ import annotations
@@ -28,7 +28,6 @@ from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
-from statistics import mean
 from typing import Any
 
 import click
@@ -39,7 +38,7 @@ from tests.support.waiting import wait_until
 
 from bench.backlog import drain, now, read_raw, store_positions
 from bench.child_processes import Child, begin_together
-from bench.figures import per_event_us, percentile, print_medians
+from bench.figures import RAW, Rounds, per_event_us, percentile, print_medians, with_ratio_to_raw
 from bench.open_loop import Load, receive
 from bench.peer_build import build_peer
 from bench.processes import CpuMeter
@@ -174,20 +173,19 @@ def main(
     ):
         versions = build_versions(against, Path(folder)) if against else {CURRENT: {}}
         peer = build_peer(Path(folder)) if not only or _GO in only else None
+        connectors = [
+            partial(_Run, name=name, environment=environment, has_bystanders=not peer)
+            for name, environment in versions.items()
+            if not only or name in only
+        ]
+        if peer:
+            connectors.append(partial(_Run, name=_GO, peer=peer))
 
         def runs(phase: str) -> Sequence[_Run]:
-            planned = [
-                _Run(
-                    name=name,
-                    stream=f"{phase}{number}v{version}",
-                    environment=environment,
-                    has_bystanders=not peer,
-                )
-                for number in range(rounds)
-                for version, (name, environment) in enumerate(versions.items())
-                if not only or name in only
+            return [
+                connector(stream=f"{phase}{number}")
+                for number, connector in enumerate(connectors * rounds)
             ]
-            return [*planned, _Run(name=_GO, stream=f"{phase}go", peer=peer)] if peer else planned
 
         workload = Workload()
         insert_existing(servers.database, workload)
@@ -208,7 +206,7 @@ _Figures = Sequence[float | None]
 
 def _measure_backlog(
     servers: ReplicatedServers, workload: Workload, runs: Sequence[_Run], *, events: int
-) -> Mapping[str, Sequence[_Figures]]:
+) -> Rounds:
     """Return the figures for `_BACKLOG_COLUMNS` of each connector's rounds."""
     click.echo("writing the backlog ...", err=True)
     for run in runs:
@@ -220,26 +218,24 @@ def _measure_backlog(
     measured = defaultdict[str, list[_Figures]](list)
     with MongoClient[dict[str, Any]](servers.distant_uri) as client:
 
-        def raw_per_s() -> float:
+        def measure_raw() -> None:
             meter = CpuMeter({"mongod": [servers.mongod.pid]})
             per_s = read_raw(client.get_default_database(), since, COLLECTIONS, events)
             mongod_us = per_event_us(meter.spent_s()["mongod"], events)
-            measured["raw change stream"].append((per_s, 1, None, mongod_us, None, None))
-            return per_s
+            measured[RAW].append((per_s, None, mongod_us, None, None))
 
-        raw = [raw_per_s()]
+        measure_raw()
         for run in runs:
             click.echo(f"{run.name}: backlog ...", err=True)
             start = partial(run.start, servers, since)
             with run.bystanders(servers):
                 drained = drain(servers, start, events=events, stream=run.stream)
             servers.delete_stream(run.stream)
-            raw.append(raw_per_s())
-            ratio = drained.per_s / mean(raw[-2:])
+            measure_raw()
             measured[run.name].append(
-                (drained.per_s, ratio, *drained.cpu_us.values(), drained.peak_rss_mb)
+                (drained.per_s, *drained.cpu_us.values(), drained.peak_rss_mb)
             )
-    return measured
+    return with_ratio_to_raw(measured)
 
 
 def _next_time(servers: ReplicatedServers) -> Timestamp:

@@ -1,7 +1,7 @@
 """Measure what many quiet collections cost at the start and at rest.
 
     python -m bench.startup [--collections 100 --collections 1000 ...] [--instances 1 ...]
-                            [--databases 1000]
+                            [--databases 1000] [--rounds 3]
 
 The instances start twice: first with new collections, then with known ones. The times count from
 the last `service.started` in the logs until the first and the last collection are captured. In a
@@ -11,15 +11,17 @@ cluster they include the election.
 from __future__ import annotations
 
 import time
+from collections import defaultdict
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from datetime import datetime
+from itertools import product
 
 import click
 from tests.support.connector import ConnectorProcess
 from tests.support.waiting import wait_until
 
-from bench.figures import print_table
+from bench.figures import print_medians
 from bench.processes import CpuMeter, cpu_s, rss_mb
 from bench.servers import Servers, fresh_servers
 
@@ -29,6 +31,16 @@ _LOOK_S = 1.0
 
 _SETTLE_S = 15.0
 """Each lane saves its checkpoint within about ten seconds of its start."""
+
+_COLUMNS = {
+    **{
+        f"{start}: {it} s": "{:.1f}" for start in ("new", "known") for it in ("first", "all", "CPU")
+    },
+    "longest stall s": "{:.3f}",
+    "rest CPU %": "{:.1f}",
+    "mongod %": "{:.1f}",
+    "RSS MB": "{:.0f}",
+}
 
 
 @click.command()
@@ -58,31 +70,31 @@ _SETTLE_S = 15.0
     help="Spread the collections over this many databases, which a glob matches; 0 names them.",
 )
 @click.option("--rest", "rest_s", default=60.0, show_default=True, help="Seconds at rest.")
-def main(*, counts: Sequence[int], sizes: Sequence[int], databases: int, rest_s: float) -> None:
+@click.option("--rounds", default=3, type=click.IntRange(min=1), show_default=True)
+def main(
+    *, counts: Sequence[int], sizes: Sequence[int], databases: int, rest_s: float, rounds: int
+) -> None:
     """Print the cost of many collections for an instance and for a cluster."""
-    rows: list[Sequence[str]] = []
-    for size in sizes:
-        for count in counts:
-            click.echo(f"{size} instance(s), {count} collections ...", err=True)
-            with fresh_servers() as servers:
-                entries = [f"c{index}" for index in range(count)]
-                if databases:
-                    _create(servers, count, databases)
-                    entries = ["tenant_*.*"]
-                first, cells = _start(servers, entries, size, count)
-                for instance in first:
-                    instance.terminate()
-                again, more_cells = _start(servers, entries, size, count)
-                rows.append(
-                    (f"{size}: {count}", *cells, *more_cells, *_run(servers, again, rest_s))
-                )
-    starts = ("first s", "all s", "CPU s")
-    costs = ("longest stall s", "rest CPU %", "mongod %", "RSS MB")
-    print_table(
-        "New collections, the same again, and what they cost then",
-        ("instances: collections", *starts, *starts, *costs),
-        rows,
-    )
+    measured = defaultdict[str, list[Sequence[float]]](list)
+    for size, count in [*product(sizes, counts)] * rounds:
+        name = f"{size} instance(s), {count} collections"
+        click.echo(f"{name} ...", err=True)
+        measured[name].append(_measure(size, count, databases, rest_s))
+    print_medians("New collections, the same again, and what they cost then", _COLUMNS, measured)
+
+
+def _measure(size: int, count: int, databases: int, rest_s: float) -> Sequence[float]:
+    """Return the figures for `_COLUMNS`."""
+    with fresh_servers() as servers:
+        entries = [f"c{index}" for index in range(count)]
+        if databases:
+            _create(servers, count, databases)
+            entries = ["tenant_*.*"]
+        first, when_new = _start(servers, entries, size, count)
+        for instance in first:
+            instance.terminate()
+        again, when_known = _start(servers, entries, size, count)
+        return *when_new, *when_known, *_run(servers, again, rest_s)
 
 
 def _create(servers: Servers, count: int, databases: int) -> None:
@@ -116,8 +128,8 @@ def _start_instances(
 
 def _start(
     servers: Servers, entries: Sequence[str], size: int, count: int
-) -> tuple[Sequence[ConnectorProcess], Sequence[str]]:
-    """Start instances, and return them with the cells of a row when they capture everything."""
+) -> tuple[Sequence[ConnectorProcess], Sequence[float]]:
+    """Start instances, wait until they capture everything, and return them with their times."""
     instances = _start_instances(servers, entries, size)
 
     def captured() -> dict[str, datetime]:
@@ -135,19 +147,19 @@ def _start(
     started = [instance.log("service.started")[0]["timestamp"] for instance in instances]
     began, opened = datetime.fromisoformat(max(started)), captured().values()
     times_s = ((at - began).total_seconds() for at in (min(opened), max(opened)))
-    return instances, [f"{seconds:.1f}" for seconds in (*times_s, spent_s)]
+    return instances, (*times_s, spent_s)
 
 
-def _run(servers: Servers, instances: Sequence[ConnectorProcess], rest_s: float) -> Sequence[str]:
-    """Return the cells for the longest stall and the cost at rest."""
+def _run(servers: Servers, instances: Sequence[ConnectorProcess], rest_s: float) -> Sequence[float]:
+    """Return the longest stall and the cost at rest."""
     time.sleep(_SETTLE_S)
     stalls_s = [instance.get("/status").json()["loop"]["longest_s"] for instance in instances]
     meter = CpuMeter({"mnc": [it.pid for it in instances], "mongod": [servers.mongod.pid]})
     time.sleep(rest_s)
     return (
-        f"{max(stalls_s):.3f}",
-        *(f"{100 * spent_s / rest_s:.1f}" for spent_s in meter.spent_s().values()),
-        f"{max(rss_mb(instance.pid) for instance in instances):.0f}",
+        max(stalls_s),
+        *(100 * spent_s / rest_s for spent_s in meter.spent_s().values()),
+        max(rss_mb(instance.pid) for instance in instances),
     )
 
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 from bench.aged import ratio
-from bench.figures import percentile
+from bench.figures import RAW, percentile, print_medians, with_ratio_to_raw
 from bench.open_loop import THREADS, Load
 from bench.placement import speed_up
 from bench.worker_history import Call, History, Write
@@ -41,6 +41,14 @@ def test_percentiles_use_the_nearest_rank_method():
     ordered = range(1, 1001)
     found = [percentile(ordered, share) for share in (0, 0.5, 0.99, 0.999, 1)]
     assert found == [1, 500, 990, 999, 1000]
+
+
+def test_a_printed_ratio_is_the_quotient_of_the_printed_rates(capsys):
+    """The median of each round's own ratio would be 0.50 here."""
+    rounds = {RAW: [[400], [1000], [1800]], "mnc": [[200], [750], [900]]}
+    print_medians("Backlog", {"rate": "{:.0f}", "ratio": "{:.2f}"}, with_ratio_to_raw(rounds))
+    cells = re.findall(r"[\d.]+", capsys.readouterr().out)
+    assert cells == ["1000", "1.00", "750", "0.75"]
 
 
 def test_the_growth_ratio_of_bytes_read_ignores_differences_within_one_storage_block():
