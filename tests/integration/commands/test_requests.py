@@ -1,6 +1,7 @@
 """The commands that send requests to a connector: pause, resume, snapshot, rewind and retry."""
 
 import json
+import re
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime
 
@@ -189,6 +190,35 @@ def test_a_request_without_a_query_announces_its_full_snapshot_and_outlasts_a_ne
     assert (done.stdout, "all documents will follow" in done.stderr) == ("users: requested\n", True)
     assert _backfill(deployment, 0, "--wait").returncode == 0
     assert _names(deployment) == [f"read.{n}" for n in (*range(0, 600, 2), *range(600))]
+
+
+@pytest.mark.short_timers("requests")
+def test_the_status_of_a_snapshot_has_its_query_its_rate_and_the_snapshot_that_waits(deploy):
+    deployment = deploy(MONGO_SNAPSHOT_DOCUMENTS_PER_S="1500")
+    deployment.db["users"].insert_many({"_id": n, "city": "Köln"} for n in range(600))
+    connector = deployment.start_ready()
+    in_cologne = ("snapshot", "users", "--where", '{"city": "Köln"}')
+
+    def details():
+        done = deployment.run("snapshot", "users", "--status")
+        assert re.fullmatch(r"users: \d+ stored so far\n", done.stdout)
+        return [it.removeprefix("mnc: users: ") for it in done.stderr.splitlines()]
+
+    deployment.run(*in_cologne, "--documents-per-s", "1")
+    wait_until(
+        lambda: deployment.db[TOKENS].find_one({"snapshot.documentsPerS": 1}),
+        what="the snapshot's checkpoint",
+    )
+    connector.kill()  # so that the next requests stay unanswered
+    deployment.run(*in_cologne, "--documents-per-s", "2")
+    running = 'in progress: a snapshot of the documents that match {"city": "Köln"}'
+    assert details() == [f"{running}, at most 2 a second"]
+    deployment.run("snapshot", "users")
+    by_default = "at most 1,500 a second (MONGO_SNAPSHOT_DOCUMENTS_PER_S)"
+    assert details()[1:] == [f"waiting: a snapshot of all documents, {by_default}"]
+    status = json.loads(deployment.run("snapshot", "users", "--status", "--json").stdout)
+    assert json.loads(status["running"]["where"]) == {"city": "Köln"}
+    assert status["waiting"] == {"where": None, "documents_per_s": None}
 
 
 @pytest.mark.short_timers("requests")
