@@ -146,13 +146,11 @@ def test_each_step_prints_what_the_tutorial_shows(demo, tmp_path):
 
 
 def test_the_readmes_three_instances_survive_a_kill_and_give_way_to_a_single_one(demo, tmp_path):
-    """The demo has the README's stream and cluster name, so the test uses others."""
     section = (_ROOT / "README.md").read_text().partition("## Use your own data")[2]
     page = _with_ports(f"{section}HTTP_PORT=3000", demo, "3000", "3001", "3002")
-    page = page.replace("replicaSet=rs0", "replicaSet=mnc").replace("NAME=cs", "NAME=own")
-    _, settings, cluster, single = re.findall(r"```sh\n(.*?)```", page, re.DOTALL)
-    others = f"export RAFT_CLUSTER_NAME=own HTTP_HOST=127.0.0.1 {page.splitlines()[-1]}\n"
-    uri, changes = re.search(r'MONGO_URI="(.*?)"', settings)[1], count(1)
+    _, settings, of_demo, cluster, single = re.findall(r"```sh\n(.*?)```", page, re.DOTALL)
+    others = f"{of_demo}export HTTP_HOST=127.0.0.1 {page.splitlines()[-1]}\n"
+    uri, changes = re.search(r'MONGO_URI="(.*?)"', of_demo)[1], count(1)
 
     def publishes_a_change_of_each_collection():
         with MongoClient(uri) as client:
@@ -168,5 +166,10 @@ def test_the_readmes_three_instances_survive_a_kill_and_give_way_to_a_single_one
         assert "FAILED" not in output, output
         assert re.search(r"curl .* # (.*)", cluster)[1] in output
         publishes_a_change_of_each_collection()
+        wait_until(
+            lambda: "has not responded" in terminal.run("mnc status\n"),
+            timeout_s=_TIMEOUT_S,
+            what="the warning about the killed instance",
+        )
         assert "FAILED" not in terminal.run(single)
         publishes_a_change_of_each_collection()
