@@ -33,7 +33,7 @@ _NO_HEARTBEATS = "&heartbeatFrequencyMS=600000"
 @pytest.fixture(autouse=True)
 def _short_silence(monkeypatch):
     monkeypatch.setattr(liveness, "_SILENCE_S", 0.6)
-    liveness._PATIENCE.clear()
+    liveness._TIMEOUTS.clear()
 
 
 @pytest.fixture
