@@ -40,7 +40,7 @@ def main(*, documents: int, rounds: int, seconds: float) -> None:
         ("", "per second", "CPU us: connector", "mongod", "nats-server", "RSS MB"),
         [("snapshot", *_cells(snapshots))],
     )
-    latencies = _measure_latency(seconds)
+    latencies = _measure_latency(seconds, fastest_per_s=max(each.per_s for each in snapshots))
     print_table(
         f"Latency of {_WRITES_PER_S} inserts a second during a snapshot",
         ("", *COLUMNS),
@@ -64,11 +64,11 @@ def _take_snapshot(documents: int) -> Drain:
         return drain(servers, lambda: _start(servers), events=documents)
 
 
-def _measure_latency(seconds: float) -> Sequence[str]:
+def _measure_latency(seconds: float, *, fastest_per_s: float) -> Sequence[str]:
     load = Load(per_s=_WRITES_PER_S, seconds=seconds, warm_up_s=1, first=_FIRST_WRITTEN)
     with fresh_servers() as servers:
         # More than can be read in that time.
-        documents = round(30_000 * (load.warm_up_s + load.seconds))
+        documents = round(1.5 * fastest_per_s * (load.warm_up_s + load.seconds))
         insert(servers.database, [_COLLECTION], documents)
         connector = _start(servers)
         connector.wait_for_log("snapshot.began")
