@@ -60,7 +60,8 @@ def _details(state: RequestState, default_per_s: int) -> Iterator[str]:
 
 def _describe(snapshot: Snapshot | SnapshotRequest, default_per_s: int) -> str:
     documents = "all documents"
-    if snapshot.where:  # which is stored in ASCII
+    if snapshot.where:
+        # The checkpoint has the query in ASCII, with escapes for all other characters.
         query = json.dumps(json.loads(snapshot.where), ensure_ascii=False)
         documents = f"the documents that match {query}"
     per_s, source = snapshot.documents_per_s, ""

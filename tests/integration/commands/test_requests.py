@@ -222,6 +222,18 @@ def test_the_status_of_a_snapshot_has_its_query_its_rate_and_the_snapshot_that_w
 
 
 @pytest.mark.short_timers("requests")
+def test_the_status_of_a_snapshot_says_that_it_waits_for_a_paused_collection(deploy):
+    deployment = deploy(MONGO_SNAPSHOT_DOCUMENTS_PER_S="1500")
+    deployment.start_ready()
+    deployment.run("pause", "users")
+    deployment.run("snapshot", "users", "--documents-per-s", "0")
+    assert deployment.run("snapshot", "users", "--status").stderr.splitlines() == [
+        "mnc: users: waiting: a snapshot of all documents, no rate limit",
+        "mnc: users: paused until `mnc resume`",
+    ]
+
+
+@pytest.mark.short_timers("requests")
 def test_commands_accept_collection_names_that_contain_wildcard_characters(deploy, tmp_path):
     """A collection that is literally named `faq?` or `a*b` must not be mistaken for a glob.
 
