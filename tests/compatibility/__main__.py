@@ -41,12 +41,6 @@ _SITE_TESTS = "tests/deploy/test_site.py"
 _ADAPTATIONS = (
     # The READMEs show newer programs than the release's manual, whose programs must still run.
     ("tests/integration/clients/test_workers.py", r' +assert .*source in .*"README.md".*\n', ""),
-    # An addition breaks no program. A missing export still fails this test.
-    (
-        "tests/integration/clients/test_conformance.py",
-        '"makeChange", "restoreChange"',
-        r'\g<0>, "PermanentError", "RateLimitError"',
-    ),
     # This test runs a copy of the package, which must be the current one.
     ("tests/integration/commands/test_missing_encoder.py", r"\*mnc\.__path__", '"src/mnc"'),
 )

@@ -10,8 +10,11 @@ from pathlib import Path
 from tests.support.missing import require_program, skip_or_fail
 from tests.support.soak import variants
 
-LAST_RELEASE = "a3314f16"
+LAST_RELEASE = "51bd4520"
 """The commit that runs beside this one, and to which users can roll back."""
+
+VERSION_0_4 = "a3314f16"
+"""The release 0.4.0. Its markers have no history of partitions, and its workers read none."""
 
 VERSION_0_3 = "6ead7c98"
 """The release 0.3.0. Its workers don't know partitions by a field."""
@@ -31,6 +34,7 @@ WITHOUT_EXTENSIONS = "5fb6efc2"
 
 RELEASES = (
     LAST_RELEASE,
+    VERSION_0_4,
     VERSION_0_3,
     VERSION_0_2,
     VERSION_0_1,

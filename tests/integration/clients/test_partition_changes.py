@@ -15,7 +15,7 @@ import pytest
 from tests.conformance.services import TIMEOUT_S, serve, start_stream
 from tests.support.cluster import Cluster
 from tests.support.forked import PipedProcess
-from tests.support.released import LAST_RELEASE, released_checkout, released_version
+from tests.support.released import VERSION_0_4, released_checkout, released_version
 from tests.support.soak import variants
 from tests.support.waiting import wait_until
 
@@ -207,8 +207,8 @@ def _create_plain(stream, team, numbers):
 
 @pytest.mark.short_timers("watches", "problems")
 def test_the_check_and_the_service_name_whom_a_change_and_its_revert_affect(start_stream, serve):
-    """The worker has the last release's client, which can't notice the revert by itself."""
-    stream, release = start_stream(**_OUTBOX, **_subject("2:key")), released_checkout(LAST_RELEASE)
+    """The worker has the client of 0.4.0, which can't notice the revert by itself."""
+    stream, release = start_stream(**_OUTBOX, **_subject("2:key")), released_checkout(VERSION_0_4)
     old = ["env", f"PYTHONPATH={release}/clients/python", sys.executable]
     old.append(release / "tests/conformance/worker.py")
     sender, worker = _Sender(stream.users), serve(stream.nats, replicas=0, name="billing")[0]
@@ -312,8 +312,8 @@ def test_the_order_by_key_ends_only_after_a_warning(start_stream, serve):
 def test_a_worker_keeps_its_partitions_once_the_events_with_other_ones_are_gone(
     start_stream, serve
 ):
-    """The last release's client begins at the stream's start, before the last of those events."""
-    stream, release = start_stream(**_OUTBOX, **_subject("4:key")), released_checkout(LAST_RELEASE)
+    """The client of 0.4.0 begins at the stream's start, before the last of those events."""
+    stream, release = start_stream(**_OUTBOX, **_subject("4:key")), released_checkout(VERSION_0_4)
     _Sender(stream.users).publish(stream.connector)
     _change(stream, "2:key")
     stream.ask("STREAM.PURGE.cs", {"filter": "cs.users.>"})
@@ -331,8 +331,8 @@ def test_a_worker_keeps_its_partitions_once_the_events_with_other_ones_are_gone(
 
 
 @pytest.mark.nightly
-def test_repartition_recovers_what_a_revert_under_the_last_release_has_left(start_stream, serve):
-    stream, old = start_stream(**_OUTBOX, **_subject("2:key")), released_version(LAST_RELEASE)
+def test_repartition_recovers_what_a_revert_under_0_4_has_left(start_stream, serve):
+    stream, old = start_stream(**_OUTBOX, **_subject("2:key")), released_version(VERSION_0_4)
     sender = _Sender(stream.users)
     sender.publish(stream.connector)
     services = serve(stream.nats).wait(sender.is_handled_by, "the first messages").stop()
