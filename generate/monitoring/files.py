@@ -8,6 +8,7 @@ from pathlib import Path
 
 import yaml
 
+from generate.helm_chart import FOLDER as CHART
 from generate.monitoring.alerts import groups
 from generate.monitoring.dashboard import dashboard
 
@@ -34,6 +35,8 @@ def files() -> Mapping[Path, str]:
         FOLDER / "rules.yaml": _GENERATED
         + "# For rule_files of a Prometheus without the operator.\n"
         + _yaml({"groups": groups()}),
+        CHART / "files" / "dashboard.json": json.dumps(dashboard(), indent=2) + "\n",
+        CHART / "files" / "rules.yaml": _GENERATED + _yaml({"groups": groups()}),
     }
 
 

@@ -9,12 +9,10 @@ import jsonschema
 import pytest
 import yaml
 from generate.helm_chart import FOLDER, files
-from generate.kustomize import NoKustomizeError
 from generate.monitoring.alerts import groups
 from tests.deploy.charts import templated
 from tests.deploy.checkout import ROOT
 from tests.deploy.manifests import rendered
-from tests.support.missing import skip_or_fail
 
 _VALUES = yaml.safe_load((FOLDER / "values.yaml").read_text())
 _SCHEMA = json.loads((FOLDER / "values.schema.json").read_text())
@@ -29,11 +27,8 @@ def _by_kind(manifests):
 
 
 def test_the_chart_is_up_to_date():
-    """The chart is generated from the manifests and settings by `python -m generate`."""
-    try:
-        made = files()
-    except NoKustomizeError as error:
-        skip_or_fail(str(error))
+    """`python -m generate` writes its version, its settings and the copy of its defaults."""
+    made = files()
     assert made == {path: path.read_text() for path in made}
 
 
