@@ -1,17 +1,22 @@
-"""The alerts. docs/operations.md explains what to do about each."""
+"""The alerts. docs/operations.md explains what to do about each.
+
+Every aggregation and every match keeps the labels of `CONNECTOR`. Without them, a healthy connector
+would hide the outage of another.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Literal
 
 from generate.monitoring.queries import growth
+from generate.monitoring.targets import CONNECTOR, JOB, SINK_JOB, with_service
 from mnc.nats.config.stream_usage import WARN_BEFORE_S
 
 RUNBOOKS = "docs/operations.md"
 
-_LANE = "namespace, database, collection"
+_LANE = f"{CONNECTOR}, database, collection"
 _COLLECTION = (
     "{{ if $labels.collection }}{{ $labels.database }}.{{ $labels.collection }}"
     "{{ else }}some other collection{{ end }}"
@@ -19,11 +24,10 @@ _COLLECTION = (
 """With HTTP_METRICS=problems, the total of the collections that aren't named has empty labels.
 `mnc.telemetry.reduced_metrics` mirrors the windows and thresholds of the per-collection alerts."""
 
-_WORKER = "namespace, stream, worker"
+_WORKER = f"{CONNECTOR}, stream, worker"
 
-_SINK_UP = 'up{job="mnc-postgres-sink"}'
-_TABLE = "namespace, job, collection, table"
-_STOPPED_TABLES = f'max by ({_TABLE}) (mnc_postgres_table_state{{state="stopped"}}) == 1'
+_UP = f'up{{job="{JOB}"}}'
+_SINK_UP = f'up{{job="{SINK_JOB}"}}'
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -45,8 +49,8 @@ def _problems(severity: str) -> str:
     """Return PromQL with a series for each subject, or one for a code that has no subjects."""
     selected = f'{{severity="{severity}"}}'
     return (
-        f"max by (namespace, code, subject) (mnc_problem_subjects{selected}) "
-        f"or on (namespace, code) max by (namespace, code) (mnc_problems{selected}) > 0"
+        f"max by ({CONNECTOR}, code, subject) (mnc_problem_subjects{selected}) "
+        f"or on ({CONNECTOR}, code) max by ({CONNECTOR}, code) (mnc_problems{selected}) > 0"
     )
 
 
@@ -57,10 +61,61 @@ def _warnings() -> str:
     Each gap would restart the alert's `for`.
     """
     reported = 'mnc_problem_subjects{code=~"consumer_(stuck|stopped|slow)"}'
-    recent = f"max by (namespace, code, subject) (max_over_time({reported}[7m]))"
-    lasting = f"{recent} and on (namespace, subject) max_over_time({reported}[2m])"
+    recent = f"max by ({CONNECTOR}, code, subject) (max_over_time({reported}[7m]))"
+    lasting = f"{recent} and on ({CONNECTOR}, subject) max_over_time({reported}[2m])"
     return f"({lasting}) or ({_problems('warning')})"
 
+
+def _recent_targets(up: str) -> str:
+    """Return PromQL with a series for each scrape target, and for those that vanished lately.
+
+    A target that is still scraped counts only with its present labels, so that adding `service` to
+    a scrape configuration doesn't look like the loss of a connector.
+    """
+    return f"{up} or (count_over_time({up}[1h]) unless on (namespace, pod, instance) {up})"
+
+
+def _connectors_down() -> str:
+    """Return PromQL for the connectors that should run, but have no instance that answers.
+
+    A connector should run if it had targets lately, or if its StatefulSet asks for pods. A
+    StatefulSet with a ready pod is merely not scraped, which may be intended. If there is no trace
+    of any connector, the alert has no labels to name one.
+    """
+    without_pods = (
+        'kube_statefulset_replicas{statefulset="mnc"} > 0 unless on (namespace) '
+        '(kube_statefulset_status_replicas_ready{statefulset="mnc"} > 0 '
+        f'or up{{job="{JOB}", service=~"mnc|"}})'
+    )
+    named = f'label_replace({without_pods}, "service", "$1", "statefulset", "(.+)")'
+    return (
+        f"(count by (namespace, service) ({_recent_targets(_UP)} or {named}) "
+        f"unless on (namespace, service) {_UP} == 1) "
+        f"or on () count by (namespace, service) (absent({_UP}))"
+    )
+
+
+def _sinks_down() -> str:
+    """Like `_connectors_down`, but without `absent`, which would fire for users without a sink."""
+    without_pods = (
+        'kube_deployment_spec_replicas{deployment="mnc-postgres-sink"} > 0 '
+        f'unless on (namespace) up{{job="{SINK_JOB}", pod=~"mnc-postgres-sink-.+|"}}'
+    )
+    named = f'label_replace({without_pods}, "service", "$1", "deployment", "(.+)-postgres-sink")'
+    return (
+        f"count by (namespace, service) ({with_service(_recent_targets(_SINK_UP))} or {named}) "
+        f"unless on (namespace, service) {with_service(_SINK_UP)} == 1"
+    )
+
+
+def _per_table(aggregation: Literal["max", "min"], series: str) -> str:
+    """Return PromQL that combines what a sink and its standbys export about each table."""
+    return f"{aggregation} by ({CONNECTOR}, collection, table) ({with_service(series)})"
+
+
+_STOPPED_TABLES = _per_table("max", 'mnc_postgres_table_state{state="stopped"}') + " == 1"
+_CURRENT_TABLES = _per_table("max", "mnc_postgres_lag_seconds") + " <= 120"
+_INCOMPLETE_TABLES = _per_table("min", "mnc_postgres_table_complete") + " == 0"
 
 _PROBLEM = "{{ $labels.code }}{{ if $labels.subject }} of {{ $labels.subject }}{{ end }}"
 _SEE_STATUS = "`mnc status` and the web UI show what is affected, the cause and the remedy."
@@ -99,18 +154,18 @@ ALERTS: Sequence[Alert] = (
     Alert(
         name="MncAllInstancesDown",
         severity="critical",
-        expr='absent(up{job="mnc"} == 1)',
+        expr=_connectors_down(),
         lasting="1m",
         summary="All mnc instances are down",
         description=(
-            "Prometheus can't scrape any instance. Publishing resumes without loss when one is "
-            "back, provided that the oplog still covers the outage."
+            "Prometheus can't scrape any instance of this connector. Publishing resumes without "
+            "loss when one is back, provided that the oplog still covers the outage."
         ),
     ),
     Alert(
         name="MncInstanceDown",
         severity="warning",
-        expr='up{job="mnc"} == 0',
+        expr=f"{_UP} == 0",
         lasting="2m",
         summary="{{ $labels.pod }} {{ $labels.instance }} is down",
         description=(
@@ -121,7 +176,10 @@ ALERTS: Sequence[Alert] = (
     Alert(
         name="MncInstanceNotReady",
         severity="warning",
-        expr='kube_pod_status_ready{condition="true", pod=~"mnc-[0-9]+"} == 0',
+        expr=(
+            'kube_pod_status_ready{condition="true", pod=~"mnc-[0-9]+"} == 0 or '
+            f'(kube_pod_status_ready{{condition="true"}} == 0 and on (namespace, pod) {_UP})'
+        ),
         lasting="5m",
         summary="{{ $labels.pod }} isn't ready",
         description="The instance's /readyz endpoint gives the reason.",
@@ -129,7 +187,7 @@ ALERTS: Sequence[Alert] = (
     Alert(
         name="MncNoLeader",
         severity="critical",
-        expr="sum by (namespace) (mnc_raft_is_leader) == 0",
+        expr=f"sum by ({CONNECTOR}) (mnc_raft_is_leader) == 0",
         lasting="1m",
         summary="The mnc cluster has no leader",
         description=(
@@ -141,7 +199,7 @@ ALERTS: Sequence[Alert] = (
     Alert(
         name="MncLeaderChanges",
         severity="warning",
-        expr="max by (namespace) (increase(mnc_raft_elections_total[15m])) > 3",
+        expr=f"max by ({CONNECTOR}) (increase(mnc_raft_elections_total[15m])) > 3",
         lasting="5m",
         summary="The mnc cluster keeps electing new leaders",
         description="Instances are stalling or losing their connection to NATS.",
@@ -150,9 +208,9 @@ ALERTS: Sequence[Alert] = (
         name="MncInstanceStalls",
         severity="warning",
         expr=(
-            "sum by (namespace, pod, instance) "
+            f"sum by ({CONNECTOR}, pod, instance) "
             "(increase(mnc_event_loop_stall_seconds_count[10m])) - "
-            "sum by (namespace, pod, instance) "
+            f"sum by ({CONNECTOR}, pod, instance) "
             '(increase(mnc_event_loop_stall_seconds_bucket{le="0.5"}[10m])) > 3'
         ),
         lasting="5m",
@@ -205,7 +263,7 @@ ALERTS: Sequence[Alert] = (
     Alert(
         name="MncStreamFillingUp",
         severity="warning",
-        expr=f"min by (namespace, stream) (mnc_stream_full_in_seconds) < {WARN_BEFORE_S}",
+        expr=f"min by ({CONNECTOR}, stream) (mnc_stream_full_in_seconds) < {WARN_BEFORE_S}",
         lasting="15m",
         summary="Stream {{ $labels.stream }} will be full within three days",
         description=(
@@ -235,18 +293,12 @@ ALERTS: Sequence[Alert] = (
     Alert(
         name="MncPostgresAllSinksDown",
         severity="critical",
-        # Not `absent`, which would fire for users without a sink. A sink is expected where one
-        # was a scrape target recently, or where its Deployment asks for pods.
-        expr=(
-            f"(count by (namespace) (count_over_time({_SINK_UP}[1h])) or count by (namespace) "
-            '(kube_deployment_spec_replicas{deployment="mnc-postgres-sink"} > 0)) '
-            f"unless on (namespace) {_SINK_UP} == 1"
-        ),
+        expr=_sinks_down(),
         lasting="2m",
         summary="All Postgres sinks are down",
         description=(
-            "Prometheus can't scrape any sink. The tables catch up when one is back, provided "
-            "that the stream's retention covers the outage."
+            "Prometheus can't scrape any sink of this connector. The tables catch up when one is "
+            "back, provided that the stream's retention covers the outage."
         ),
     ),
     Alert(
@@ -260,7 +312,7 @@ ALERTS: Sequence[Alert] = (
     Alert(
         name="MncPostgresNoTables",
         severity="warning",
-        expr=f"{_SINK_UP} == 1 unless on (namespace, job, instance) mnc_postgres_table_state",
+        expr=f"{_SINK_UP} == 1 unless on ({CONNECTOR}, instance) mnc_postgres_table_state",
         lasting="10m",
         summary="The Postgres sink {{ $labels.pod }} {{ $labels.instance }} has no tables",
         description="Its globs match no collection, or it hasn't reached NATS since it started.",
@@ -279,9 +331,8 @@ ALERTS: Sequence[Alert] = (
         # Only a table's owner exports its lag, so a table without a lag has no working sink.
         # Comparing with `<=` covers both cases, and a change between them doesn't reset `for`.
         expr=(
-            f"max by ({_TABLE}) (mnc_postgres_table_state) "
-            f"unless max by ({_TABLE}) (mnc_postgres_lag_seconds) <= 120 "
-            f"unless {_STOPPED_TABLES}"
+            f"{_per_table('max', 'mnc_postgres_table_state')} "
+            f"unless {_CURRENT_TABLES} unless {_STOPPED_TABLES}"
         ),
         lasting="10m",
         summary="The Postgres table {{ $labels.table }} is more than two minutes behind",
@@ -295,9 +346,8 @@ ALERTS: Sequence[Alert] = (
         severity="critical",
         # A table that is behind the stream or incomplete has its own alert.
         expr=(
-            f"min by ({_TABLE}) (mnc_postgres_source_lag_seconds) > 120 "
-            f"and max by ({_TABLE}) (mnc_postgres_lag_seconds) <= 120 "
-            f"unless min by ({_TABLE}) (mnc_postgres_table_complete) == 0"
+            f"{_per_table('min', 'mnc_postgres_source_lag_seconds')} > 120 "
+            f"and {_CURRENT_TABLES} unless {_INCOMPLETE_TABLES}"
         ),
         lasting="10m",
         summary="The Postgres table {{ $labels.table }} is more than two minutes behind MongoDB",
@@ -309,7 +359,7 @@ ALERTS: Sequence[Alert] = (
     Alert(
         name="MncPostgresTableIncomplete",
         severity="warning",
-        expr=f"min by ({_TABLE}) (mnc_postgres_table_complete) == 0",
+        expr=_INCOMPLETE_TABLES,
         lasting="30m",  # a new table is incomplete until its snapshot ends
         summary="The Postgres table {{ $labels.table }} is incomplete",
         description=(
@@ -320,7 +370,7 @@ ALERTS: Sequence[Alert] = (
     Alert(
         name="MncPostgresRowsSetAside",
         severity="warning",
-        expr=f"max by ({_TABLE}) (mnc_postgres_rows_set_aside) > 0",
+        expr=_per_table("max", "mnc_postgres_rows_set_aside") + " > 0",
         lasting="15m",  # a conflict in a unique index usually resolves itself
         summary="Postgres rejects {{ $value }} documents of the table {{ $labels.table }}",
         description=(
@@ -331,9 +381,9 @@ ALERTS: Sequence[Alert] = (
 )
 
 
-def groups() -> Sequence[Mapping[str, object]]:
+def groups(alerts: Iterable[Alert] = ALERTS) -> Sequence[Mapping[str, object]]:
     """Return the alerts in Prometheus's format."""
-    return [{"name": "mnc", "rules": [_rule(alert) for alert in ALERTS]}]
+    return [{"name": "mnc", "rules": [_rule(alert) for alert in alerts]}]
 
 
 def _rule(alert: Alert) -> Mapping[str, object]:

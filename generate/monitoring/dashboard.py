@@ -6,7 +6,8 @@ import math
 from collections.abc import Iterator, Mapping
 
 from generate.monitoring.panels import LEFT_OUT, ROWS, Panel
-from generate.monitoring.queries import Family, Level, Query, expression, families
+from generate.monitoring.queries import CHOSEN, Family, Level, Query, expression, families
+from generate.monitoring.targets import JOB
 
 _WIDTH, _HEIGHT, _PANELS_IN_A_ROW = 6, 7, 4
 """Grafana's grid has 24 columns."""
@@ -38,24 +39,30 @@ def dashboard() -> Mapping[str, object]:
 
 def _variables() -> Iterator[Mapping[str, object]]:
     yield {"name": "datasource", "label": "Prometheus", "type": "datasource", "query": "prometheus"}
-    for name, metric in (
-        ("job", "mnc_build_info"),
-        ("namespace", 'mnc_build_info{job=~"$job"}'),
-        ("collection", 'mnc_lane_capturing{job=~"$job",namespace=~"$namespace"}'),
-    ):
-        yield {
-            "name": name,
-            "label": name.capitalize(),
-            "type": "query",
-            "datasource": _SOURCE,
-            "query": {"query": f"label_values({metric}, {name})", "refId": name},
-            "refresh": 2,  # when the time range changes
-            "sort": 1,
-            "multi": True,
-            "includeAll": True,
-            "allValue": ".*",  # also matches metrics without the label
-            "current": {"text": "All", "value": "$__all"},
-        }
+    yield {**_variable("job", "mnc_build_info"), "current": {"text": JOB, "value": JOB}}
+    # From `up`, so that a connector can still be chosen while all its instances are down.
+    yield _variable("namespace", 'up{job="$job"}')
+    yield _variable("service", 'up{job="$job",namespace="$namespace"}')
+    yield {
+        **_variable("collection", f"mnc_lane_capturing{{{CHOSEN}}}"),
+        "multi": True,
+        "includeAll": True,
+        "allValue": ".*",  # also matches metrics without the label
+        "current": {"text": "All", "value": "$__all"},
+    }
+
+
+def _variable(label: str, series: str) -> Mapping[str, object]:
+    """Return a choice of one of the label's values. It is empty if the series lack the label."""
+    return {
+        "name": label,
+        "label": label.capitalize(),
+        "type": "query",
+        "datasource": _SOURCE,
+        "query": {"query": f"label_values({series}, {label})", "refId": label},
+        "refresh": 2,  # when the time range changes
+        "sort": 1,
+    }
 
 
 def _panels(known: Mapping[str, Family]) -> Iterator[Mapping[str, object]]:

@@ -9,8 +9,9 @@ from pathlib import Path
 import yaml
 
 from generate.helm_chart import FOLDER as CHART
-from generate.monitoring.alerts import groups
+from generate.monitoring.alerts import ALERTS, groups
 from generate.monitoring.dashboard import dashboard
+from generate.monitoring.release import of_release
 
 FOLDER = Path(__file__).parents[2] / ".k8s" / "components" / "monitoring"
 
@@ -36,7 +37,9 @@ def files() -> Mapping[Path, str]:
         + "# For rule_files of a Prometheus without the operator.\n"
         + _yaml({"groups": groups()}),
         CHART / "files" / "dashboard.json": json.dumps(dashboard(), indent=2) + "\n",
-        CHART / "files" / "rules.yaml": _GENERATED + _yaml({"groups": groups()}),
+        CHART / "files" / "rules.yaml": _GENERATED
+        + "# templates/prometheusrule.yaml fills in the placeholders.\n"
+        + _yaml({"groups": groups(map(of_release, ALERTS))}),
     }
 
 

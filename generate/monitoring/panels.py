@@ -5,7 +5,18 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from generate.monitoring.queries import INSTANCE, LANE, Age, Increase, Level, Quantile, Query, Rate
+from generate.monitoring.queries import (
+    INSTANCE,
+    LANE,
+    TABLE,
+    Age,
+    Increase,
+    Level,
+    Quantile,
+    Query,
+    Rate,
+    Up,
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -20,6 +31,7 @@ class Panel:
 
 ROWS: Mapping[str, Sequence[Panel]] = {
     "Overview": (
+        Panel("Instances up", "short", [Up(of="instances")]),
         Panel("Problems", "short", [Level(metric="mnc_problems", by=("code",), hides_zero=True)]),
         Panel(
             "Who has a problem",
@@ -211,6 +223,25 @@ ROWS: Mapping[str, Sequence[Panel]] = {
         Panel("Elections", "short", [Increase(metric="mnc_raft_elections", by=INSTANCE)]),
         Panel("Term", "short", [Level(metric="mnc_raft_term", by=INSTANCE)]),
         Panel("Commit index", "short", [Level(metric="mnc_raft_commit_index", by=INSTANCE)]),
+    ),
+    "Postgres sink": (
+        Panel("Sinks up", "short", [Up(of="sinks")]),
+        Panel(
+            "Tables' states",
+            "short",
+            [Level(metric="mnc_postgres_table_state", by=(*TABLE, "state"), hides_zero=True)],
+        ),
+        Panel("Lag behind the stream", "s", [Level(metric="mnc_postgres_lag_seconds", by=TABLE)]),
+        Panel(
+            "Lag behind MongoDB", "s", [Level(metric="mnc_postgres_source_lag_seconds", by=TABLE)]
+        ),
+        Panel("Changes applied", "ops", [Rate(metric="mnc_postgres_changes_applied", by=TABLE)]),
+        Panel(
+            "Complete tables",
+            "bool",
+            [Level(metric="mnc_postgres_table_complete", by=TABLE, over="min")],
+        ),
+        Panel("Rows set aside", "short", [Level(metric="mnc_postgres_rows_set_aside", by=TABLE)]),
     ),
 }
 

@@ -4,14 +4,23 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Literal, assert_never
 
+from mnc_postgres import status as sink_status
+from prometheus_client.parser import text_string_to_metric_families
+
+from generate.monitoring.targets import SINK_JOB, with_service
 from mnc.cluster.status import ClusterTelemetry
 from mnc.telemetry.metrics import OPLOG_TIME_LEFT, Metrics
 
 LANE = ("database", "collection")
 INSTANCE = ("pod", "instance")
 """Labels that Prometheus adds. Outside of Kubernetes, `pod` is empty."""
+TABLE = ("table",)
+
+CHOSEN = 'job="$job",namespace="$namespace",service="$service"'
+"""Matches the targets of the connector that the dashboard's variables choose."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -24,7 +33,7 @@ class Family:
 
 
 def families() -> Mapping[str, Family]:
-    """Return every metric of an instance in a cluster, by its name."""
+    """Return every metric of an instance in a cluster and of the Postgres sink, by its name."""
     metrics = Metrics()
     ClusterTelemetry(metrics.registry)
     per_instance = {
@@ -35,7 +44,12 @@ def families() -> Mapping[str, Family]:
         family.name: Family(kind=family.kind, help_text=family.help_text)
         for family in (*metrics.by_collection, OPLOG_TIME_LEFT)
     }
-    return {**per_instance, **by_collection}
+    of_sink = {
+        family.name: Family(kind=family.type, help_text=family.documentation)
+        for family in text_string_to_metric_families("\n".join(sink_status.metrics([])))
+    }
+    up = Family(kind="gauge", help_text="The processes that Prometheus can scrape.")
+    return {**per_instance, **by_collection, **of_sink, "up": up}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -84,6 +98,15 @@ class Quantile:
     of: float = 0.99
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Up:
+    """The number of processes that answer a scrape. It is 0, not missing, if none is a target."""
+
+    of: Literal["instances", "sinks"]
+    metric: str = "up"
+    by: tuple[str, ...] = ()
+
+
 def growth(counter: str, window: str) -> str:
     """Return PromQL for the growth of a counter in a window, including new series.
 
@@ -92,7 +115,7 @@ def growth(counter: str, window: str) -> str:
     return f"({counter} unless {counter} offset {window}) or increase({counter}[{window}])"
 
 
-Query = Rate | Increase | Level | Age | Quantile
+Query = Rate | Increase | Level | Age | Quantile | Up
 
 _KINDS: Mapping[type, Sequence[str]] = {
     Rate: ("counter",),
@@ -100,6 +123,7 @@ _KINDS: Mapping[type, Sequence[str]] = {
     Level: ("gauge", "info"),
     Age: ("gauge",),
     Quantile: ("histogram",),
+    Up: ("gauge",),
 }
 
 
@@ -110,28 +134,48 @@ def expression(query: Query, family: Family) -> str:
     """
     if family.kind not in _KINDS[type(query)]:
         raise ValueError(f"{query.metric} is a {family.kind}, which has no {type(query).__name__}")
-    where = 'job=~"$job",namespace=~"$namespace"'
+    if _is_about_sinks(query):
+        return _aggregated(query, family, f'job="{SINK_JOB}",namespace="$namespace"')
     if "collection" not in query.by:
-        return _aggregated(query, family, where)
-    by_collection = _aggregated(query, family, f'{where},collection=~"$collection"')
+        return _aggregated(query, family, CHOSEN)
+    by_collection = _aggregated(query, family, f'{CHOSEN},collection=~"$collection"')
     # With HTTP_METRICS=problems, the total of the collections that aren't named has empty labels.
     return f'label_replace({by_collection}, "collection", "all others", "database", "")'
 
 
 def _aggregated(query: Query, family: Family, where: str) -> str:
     metric, by = query.metric, f" by ({', '.join(query.by)})" if query.by else ""
+    own = partial(_without_others, query)
     match query:
         case Rate():
-            return f"sum{by} (rate({metric}_total{{{where}}}[$__rate_interval]))"
+            return f"sum{by} ({own(f'rate({metric}_total{{{where}}}[$__rate_interval])')})"
         case Increase():
-            return f"sum{by} ({growth(f'{metric}_total{{{where}}}', '$__rate_interval')})"
+            return f"sum{by} ({own(growth(f'{metric}_total{{{where}}}', '$__rate_interval'))})"
         case Level(over=over):
             suffix = "_info" if family.kind == "info" else ""
-            return f"{over}{by} ({metric}{suffix}{{{where}}}){' > 0' * query.hides_zero}"
+            return f"{over}{by} ({own(f'{metric}{suffix}{{{where}}}')}){' > 0' * query.hides_zero}"
         case Age():
-            return f"time() - max{by} ({metric}{{{where}}})"
+            return f"time() - max{by} ({own(f'{metric}{{{where}}}')})"
         case Quantile(of=of):
-            buckets = f"rate({metric}_bucket{{{where}}}[$__rate_interval])"
+            buckets = own(f"rate({metric}_bucket{{{where}}}[$__rate_interval])")
             return f"histogram_quantile({of}, sum by ({', '.join((*query.by, 'le'))}) ({buckets}))"
+        case Up():
+            return f"sum({own(f'{metric}{{{where}}}')}) or vector(0)"
         case _:
             assert_never(query)
+
+
+def _without_others(query: Query, series: str) -> str:
+    """Return PromQL that drops what labels can't exclude: other programs, and others' sinks."""
+    if _is_about_sinks(query):
+        # A sink that names no connector of its namespace is shown with each of them.
+        others = 'up{job="$job",namespace="$namespace",service!="$service"}'
+        return f"{with_service(series)} unless on (service) {others}"
+    if query.metric.startswith("mnc_"):
+        return series
+    # Every program has `up` and `process_…`, and one job may scrape many programs.
+    return f"{series} and on (instance) mnc_build_info{{{CHOSEN}}}"
+
+
+def _is_about_sinks(query: Query) -> bool:
+    return query == Up(of="sinks") or query.metric.startswith("mnc_postgres_")

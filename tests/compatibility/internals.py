@@ -25,7 +25,7 @@ _INSIDE = "<inside>"
 _INSIDE_NAME = re.compile(
     rf"""{_INSIDE} | sys\.modules
     | (mnc_client|mnc_postgres)[\w.]*\._[^_]\w*
-    | generate\.[\w.]+\.files | generate\.monitoring\.alerts\.ALERTS
+    | generate\.[\w.]+\.files | generate\.monitoring\.alerts\.(ALERTS|groups)
     """,
     re.VERBOSE,
 )

@@ -95,7 +95,10 @@ def test_the_documented_steps_make_the_runbook_links_of_alerts_absolute(tmp_path
     )
     expected = {"groups": json.loads(absolute)}
     assert yaml.safe_load((tmp_path / "mnc-rules.yaml").read_text()) == expected
-    assert _deployed(yaml.safe_load(values), tmp_path)["PrometheusRule"]["spec"] == expected
+    (of_release,) = _deployed(yaml.safe_load(values), tmp_path)["PrometheusRule"]["spec"]["groups"]
+    assert [rule | {"expr": ""} for rule in of_release["rules"]] == [
+        rule | {"expr": ""} for rule in expected["groups"][0]["rules"]
+    ]
 
 
 def test_alerts_select_pods_by_the_name_of_the_helm_release(tmp_path):

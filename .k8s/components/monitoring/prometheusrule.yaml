@@ -8,8 +8,9 @@ spec:
   - name: mnc
     rules:
     - alert: MncCriticalProblem
-      expr: max by (namespace, code, subject) (mnc_problem_subjects{severity="critical"}) or on (namespace,
-        code) max by (namespace, code) (mnc_problems{severity="critical"}) > 0
+      expr: max by (namespace, job, service, code, subject) (mnc_problem_subjects{severity="critical"})
+        or on (namespace, job, service, code) max by (namespace, job, service, code) (mnc_problems{severity="critical"})
+        > 0
       for: 2m
       labels:
         severity: critical
@@ -20,10 +21,11 @@ spec:
           what is affected, the cause and the remedy.
         runbook_url: docs/operations.md#mnccriticalproblem
     - alert: MncProblem
-      expr: (max by (namespace, code, subject) (max_over_time(mnc_problem_subjects{code=~"consumer_(stuck|stopped|slow)"}[7m]))
-        and on (namespace, subject) max_over_time(mnc_problem_subjects{code=~"consumer_(stuck|stopped|slow)"}[2m]))
-        or (max by (namespace, code, subject) (mnc_problem_subjects{severity="warning"}) or on (namespace,
-        code) max by (namespace, code) (mnc_problems{severity="warning"}) > 0)
+      expr: (max by (namespace, job, service, code, subject) (max_over_time(mnc_problem_subjects{code=~"consumer_(stuck|stopped|slow)"}[7m]))
+        and on (namespace, job, service, subject) max_over_time(mnc_problem_subjects{code=~"consumer_(stuck|stopped|slow)"}[2m]))
+        or (max by (namespace, job, service, code, subject) (mnc_problem_subjects{severity="warning"})
+        or on (namespace, job, service, code) max by (namespace, job, service, code) (mnc_problems{severity="warning"})
+        > 0)
       for: 15m
       labels:
         severity: warning
@@ -33,8 +35,8 @@ spec:
         description: '`mnc status` and the web UI show what is affected, the cause and the remedy.'
         runbook_url: docs/operations.md#mncproblem
     - alert: MncWorkerGivesUp
-      expr: max by (namespace, stream, worker) (mnc_worker_given_up_changes) > min by (namespace, stream,
-        worker) (min_over_time(mnc_worker_given_up_changes[30m]))
+      expr: max by (namespace, job, service, stream, worker) (mnc_worker_given_up_changes) > min by (namespace,
+        job, service, stream, worker) (min_over_time(mnc_worker_given_up_changes[30m]))
       labels:
         severity: warning
       annotations:
@@ -43,14 +45,18 @@ spec:
           minutes. The worker's log has their errors.
         runbook_url: docs/operations.md#mncworkergivesup
     - alert: MncAllInstancesDown
-      expr: absent(up{job="mnc"} == 1)
+      expr: (count by (namespace, service) (up{job="mnc"} or (count_over_time(up{job="mnc"}[1h]) unless
+        on (namespace, pod, instance) up{job="mnc"}) or label_replace(kube_statefulset_replicas{statefulset="mnc"}
+        > 0 unless on (namespace) (kube_statefulset_status_replicas_ready{statefulset="mnc"} > 0 or up{job="mnc",
+        service=~"mnc|"}), "service", "$1", "statefulset", "(.+)")) unless on (namespace, service) up{job="mnc"}
+        == 1) or on () count by (namespace, service) (absent(up{job="mnc"}))
       for: 1m
       labels:
         severity: critical
       annotations:
         summary: All mnc instances are down
-        description: Prometheus can't scrape any instance. Publishing resumes without loss when one is
-          back, provided that the oplog still covers the outage.
+        description: Prometheus can't scrape any instance of this connector. Publishing resumes without
+          loss when one is back, provided that the oplog still covers the outage.
         runbook_url: docs/operations.md#mncallinstancesdown
     - alert: MncInstanceDown
       expr: up{job="mnc"} == 0
@@ -63,7 +69,8 @@ spec:
           while a majority of the instances is running.
         runbook_url: docs/operations.md#mncinstancedown
     - alert: MncInstanceNotReady
-      expr: kube_pod_status_ready{condition="true", pod=~"mnc-[0-9]+"} == 0
+      expr: kube_pod_status_ready{condition="true", pod=~"mnc-[0-9]+"} == 0 or (kube_pod_status_ready{condition="true"}
+        == 0 and on (namespace, pod) up{job="mnc"})
       for: 5m
       labels:
         severity: warning
@@ -72,7 +79,7 @@ spec:
         description: The instance's /readyz endpoint gives the reason.
         runbook_url: docs/operations.md#mncinstancenotready
     - alert: MncNoLeader
-      expr: sum by (namespace) (mnc_raft_is_leader) == 0
+      expr: sum by (namespace, job, service) (mnc_raft_is_leader) == 0
       for: 1m
       labels:
         severity: critical
@@ -82,7 +89,7 @@ spec:
           can communicate through NATS. The collections of the missing instances aren''t published.'
         runbook_url: docs/operations.md#mncnoleader
     - alert: MncLeaderChanges
-      expr: max by (namespace) (increase(mnc_raft_elections_total[15m])) > 3
+      expr: max by (namespace, job, service) (increase(mnc_raft_elections_total[15m])) > 3
       for: 5m
       labels:
         severity: warning
@@ -91,9 +98,9 @@ spec:
         description: Instances are stalling or losing their connection to NATS.
         runbook_url: docs/operations.md#mncleaderchanges
     - alert: MncInstanceStalls
-      expr: sum by (namespace, pod, instance) (increase(mnc_event_loop_stall_seconds_count[10m])) - sum
-        by (namespace, pod, instance) (increase(mnc_event_loop_stall_seconds_bucket{le="0.5"}[10m])) >
-        3
+      expr: sum by (namespace, job, service, pod, instance) (increase(mnc_event_loop_stall_seconds_count[10m]))
+        - sum by (namespace, job, service, pod, instance) (increase(mnc_event_loop_stall_seconds_bucket{le="0.5"}[10m]))
+        > 3
       for: 5m
       labels:
         severity: warning
@@ -103,8 +110,8 @@ spec:
           failover. Check its CPU limit and the load of the node.
         runbook_url: docs/operations.md#mncinstancestalls
     - alert: MncCollectionStopped
-      expr: max by (namespace, database, collection) (mnc_lane_capturing) == 0 unless max by (namespace,
-        database, collection) (mnc_lane_paused) > 0
+      expr: max by (namespace, job, service, database, collection) (mnc_lane_capturing) == 0 unless max
+        by (namespace, job, service, database, collection) (mnc_lane_paused) > 0
       for: 2m
       labels:
         severity: critical
@@ -114,8 +121,9 @@ spec:
         description: Run `mnc status` or open the web UI to see the error and its remedy.
         runbook_url: docs/operations.md#mnccollectionstopped
     - alert: MncNothingStored
-      expr: max by (namespace, database, collection) (max_over_time(mnc_lane_inflight_bytes[2m])) > 0
-        unless sum by (namespace, database, collection) (increase(mnc_events_published_total[2m])) > 0
+      expr: max by (namespace, job, service, database, collection) (max_over_time(mnc_lane_inflight_bytes[2m]))
+        > 0 unless sum by (namespace, job, service, database, collection) (increase(mnc_events_published_total[2m]))
+        > 0
       for: 5m
       labels:
         severity: critical
@@ -126,7 +134,7 @@ spec:
           status` gives the reason.
         runbook_url: docs/operations.md#mncnothingstored
     - alert: MncCollectionLags
-      expr: histogram_quantile(0.9, sum by (namespace, database, collection, le) (rate(mnc_lag_seconds_bucket[5m])))
+      expr: histogram_quantile(0.9, sum by (namespace, job, service, database, collection, le) (rate(mnc_lag_seconds_bucket[5m])))
         > 60
       for: 10m
       labels:
@@ -139,7 +147,7 @@ spec:
           them.'
         runbook_url: docs/operations.md#mnccollectionlags
     - alert: MncStreamFillingUp
-      expr: min by (namespace, stream) (mnc_stream_full_in_seconds) < 259200
+      expr: min by (namespace, job, service, stream) (mnc_stream_full_in_seconds) < 259200
       for: 15m
       labels:
         severity: warning
@@ -149,7 +157,7 @@ spec:
           storage, or shorten NATS_STREAM_MAX_AGE.
         runbook_url: docs/operations.md#mncstreamfillingup
     - alert: MncErrors
-      expr: sum by (namespace, database, collection, kind) (increase(mnc_errors_total{collection!=""}[10m]))
+      expr: sum by (namespace, job, service, database, collection, kind) (increase(mnc_errors_total{collection!=""}[10m]))
         > 5
       for: 10m
       labels:
@@ -160,8 +168,9 @@ spec:
         description: Search the log for this kind to find the cause and the remedy.
         runbook_url: docs/operations.md#mncerrors
     - alert: MncDeadLetters
-      expr: sum by (namespace, database, collection, kind) ((mnc_events_dead_lettered_total unless mnc_events_dead_lettered_total
-        offset 10m) or increase(mnc_events_dead_lettered_total[10m])) > 0
+      expr: sum by (namespace, job, service, database, collection, kind) ((mnc_events_dead_lettered_total
+        unless mnc_events_dead_lettered_total offset 10m) or increase(mnc_events_dead_lettered_total[10m]))
+        > 0
       labels:
         severity: warning
       annotations:
@@ -171,16 +180,19 @@ spec:
           or discard them.
         runbook_url: docs/operations.md#mncdeadletters
     - alert: MncPostgresAllSinksDown
-      expr: (count by (namespace) (count_over_time(up{job="mnc-postgres-sink"}[1h])) or count by (namespace)
-        (kube_deployment_spec_replicas{deployment="mnc-postgres-sink"} > 0)) unless on (namespace) up{job="mnc-postgres-sink"}
-        == 1
+      expr: count by (namespace, service) (label_replace(up{job="mnc-postgres-sink"} or (count_over_time(up{job="mnc-postgres-sink"}[1h])
+        unless on (namespace, pod, instance) up{job="mnc-postgres-sink"}), "service", "$1", "pod", "(.+)-postgres-sink-.+")
+        or label_replace(kube_deployment_spec_replicas{deployment="mnc-postgres-sink"} > 0 unless on (namespace)
+        up{job="mnc-postgres-sink", pod=~"mnc-postgres-sink-.+|"}, "service", "$1", "deployment", "(.+)-postgres-sink"))
+        unless on (namespace, service) label_replace(up{job="mnc-postgres-sink"}, "service", "$1", "pod",
+        "(.+)-postgres-sink-.+") == 1
       for: 2m
       labels:
         severity: critical
       annotations:
         summary: All Postgres sinks are down
-        description: Prometheus can't scrape any sink. The tables catch up when one is back, provided
-          that the stream's retention covers the outage.
+        description: Prometheus can't scrape any sink of this connector. The tables catch up when one
+          is back, provided that the stream's retention covers the outage.
         runbook_url: docs/operations.md#mncpostgresallsinksdown
     - alert: MncPostgresSinkDown
       expr: up{job="mnc-postgres-sink"} == 0
@@ -192,7 +204,7 @@ spec:
         description: Prometheus can't scrape this sink. Without a standby, its tables are stale.
         runbook_url: docs/operations.md#mncpostgressinkdown
     - alert: MncPostgresNoTables
-      expr: up{job="mnc-postgres-sink"} == 1 unless on (namespace, job, instance) mnc_postgres_table_state
+      expr: up{job="mnc-postgres-sink"} == 1 unless on (namespace, job, service, instance) mnc_postgres_table_state
       for: 10m
       labels:
         severity: warning
@@ -201,8 +213,8 @@ spec:
         description: Its globs match no collection, or it hasn't reached NATS since it started.
         runbook_url: docs/operations.md#mncpostgresnotables
     - alert: MncPostgresTableStopped
-      expr: max by (namespace, job, collection, table) (mnc_postgres_table_state{state="stopped"}) ==
-        1
+      expr: max by (namespace, job, service, collection, table) (label_replace(mnc_postgres_table_state{state="stopped"},
+        "service", "$1", "pod", "(.+)-postgres-sink-.+")) == 1
       for: 2m
       labels:
         severity: critical
@@ -211,9 +223,11 @@ spec:
         description: An operator has to act. The sink's log has the cause and the remedy.
         runbook_url: docs/operations.md#mncpostgrestablestopped
     - alert: MncPostgresTableBehind
-      expr: max by (namespace, job, collection, table) (mnc_postgres_table_state) unless max by (namespace,
-        job, collection, table) (mnc_postgres_lag_seconds) <= 120 unless max by (namespace, job, collection,
-        table) (mnc_postgres_table_state{state="stopped"}) == 1
+      expr: max by (namespace, job, service, collection, table) (label_replace(mnc_postgres_table_state,
+        "service", "$1", "pod", "(.+)-postgres-sink-.+")) unless max by (namespace, job, service, collection,
+        table) (label_replace(mnc_postgres_lag_seconds, "service", "$1", "pod", "(.+)-postgres-sink-.+"))
+        <= 120 unless max by (namespace, job, service, collection, table) (label_replace(mnc_postgres_table_state{state="stopped"},
+        "service", "$1", "pod", "(.+)-postgres-sink-.+")) == 1
       for: 10m
       labels:
         severity: critical
@@ -223,9 +237,11 @@ spec:
           or the sink has a backlog. The sink's /readyz endpoint gives the reason.
         runbook_url: docs/operations.md#mncpostgrestablebehind
     - alert: MncPostgresTableStale
-      expr: min by (namespace, job, collection, table) (mnc_postgres_source_lag_seconds) > 120 and max
-        by (namespace, job, collection, table) (mnc_postgres_lag_seconds) <= 120 unless min by (namespace,
-        job, collection, table) (mnc_postgres_table_complete) == 0
+      expr: min by (namespace, job, service, collection, table) (label_replace(mnc_postgres_source_lag_seconds,
+        "service", "$1", "pod", "(.+)-postgres-sink-.+")) > 120 and max by (namespace, job, service, collection,
+        table) (label_replace(mnc_postgres_lag_seconds, "service", "$1", "pod", "(.+)-postgres-sink-.+"))
+        <= 120 unless min by (namespace, job, service, collection, table) (label_replace(mnc_postgres_table_complete,
+        "service", "$1", "pod", "(.+)-postgres-sink-.+")) == 0
       for: 10m
       labels:
         severity: critical
@@ -235,7 +251,8 @@ spec:
           }}. Run `mnc status`.
         runbook_url: docs/operations.md#mncpostgrestablestale
     - alert: MncPostgresTableIncomplete
-      expr: min by (namespace, job, collection, table) (mnc_postgres_table_complete) == 0
+      expr: min by (namespace, job, service, collection, table) (label_replace(mnc_postgres_table_complete,
+        "service", "$1", "pod", "(.+)-postgres-sink-.+")) == 0
       for: 30m
       labels:
         severity: warning
@@ -245,7 +262,8 @@ spec:
           }} is running, request one with `mnc snapshot`.
         runbook_url: docs/operations.md#mncpostgrestableincomplete
     - alert: MncPostgresRowsSetAside
-      expr: max by (namespace, job, collection, table) (mnc_postgres_rows_set_aside) > 0
+      expr: max by (namespace, job, service, collection, table) (label_replace(mnc_postgres_rows_set_aside,
+        "service", "$1", "pod", "(.+)-postgres-sink-.+")) > 0
       for: 15m
       labels:
         severity: warning

@@ -17,12 +17,14 @@ from generate.monitoring.queries import (
     expression,
     families,
 )
+from mnc_postgres.plan import Progress
+from mnc_postgres.status import TableStatus
+from mnc_postgres.status import metrics as sink_metrics
 from prometheus_client.metrics import MetricWrapperBase
+from prometheus_client.parser import text_string_to_metric_families
 
 from mnc.cluster.status import ClusterTelemetry
 from mnc.telemetry.metrics import OPLOG_TIME_LEFT, Metrics
-
-_VARIABLES = {"$__rate_interval": "5m", "$job": ".*", "$namespace": ".*", "$collection": ".*"}
 
 
 @pytest.mark.parametrize("path", files(), ids=lambda path: path.name)
@@ -45,21 +47,17 @@ def test_every_metric_is_shown_or_left_out_with_a_reason(monkeypatch):
 
 def test_dashboard_queries_are_valid_promql():
     """Each query is parsed after substituting Grafana's variables."""
-    targets = [target for panel in _panels() for target in panel["targets"]]
+    targets = [target for panel in dashboard()["panels"] for target in panel.get("targets", ())]
     assert targets
     for target in targets:
-        asked = target["expr"]
-        for name, value in _VARIABLES.items():
-            asked = asked.replace(name, value)
-        assert "$" not in asked
-        promql_parser.parse(asked)
+        promql_parser.parse(target["expr"].replace("$__rate_interval", "5m"))
 
 
 def test_the_dashboard_defines_exactly_the_variables_that_it_uses():
     """Grafana's built-in variables are the only exception."""
     text = json.dumps(dashboard())
     names = {variable["name"] for variable in json.loads(text)["templating"]["list"]}
-    used = set(re.findall(r"\$\{?(\w+)", text))
+    used = set(re.findall(r"\$\{?([a-z_]\w*)", text))
     assert used == names | {"__rate_interval", "__all"}
 
 
@@ -77,6 +75,10 @@ def test_queries_group_by_existing_labels():
     }
     for collector in (metrics.streams, metrics.problems):
         labels |= {family.name: {*family._labelnames} for family in collector.collect()}
+    table = TableStatus("users", "users")
+    table.progress = Progress()
+    for family in text_string_to_metric_families("\n".join(sink_metrics([table]))):
+        labels[family.name] = {*family.samples[0].labels}
     for row in ROWS.values():
         for panel in row:
             for query in panel.queries:
@@ -94,9 +96,3 @@ def test_a_query_must_fit_the_kind_of_its_metric():
     for query, kind in wrong:
         with pytest.raises(ValueError, match="a is a"):
             expression(query, Family(kind=kind, help_text=""))
-
-
-def _panels():
-    for panel in json.loads(json.dumps(dashboard()))["panels"]:
-        if panel["type"] != "row":
-            yield panel
