@@ -318,8 +318,8 @@ class Kind(Enum):
     SINGLE_REPLICA = _Definition(
         "warning",
         "a stream that mnc created in a NATS cluster has only one replica",
-        "once three servers are online, set NATS_STREAM_REPLICAS=3; to keep one replica, set it "
-        "to 1",
+        "once three servers are online, set NATS_STREAM_REPLICAS=3 and restart mnc; to keep one "
+        "replica, set it to 1",
         "problems.md#the-stream-has-only-one-replica",
     )
     MONGO_DELAYED = _Definition(

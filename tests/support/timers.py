@@ -12,7 +12,11 @@ import json
 from tests.support.forked import CONSTANTS
 
 TIMERS = {
-    "buckets": {"nats.buckets.kv_bucket._STALLED_S": 20, "service.kv_buckets._CHECK_S": 3},
+    "buckets": {
+        "nats.buckets.kv_bucket._STALLED_S": 20,
+        "service.kv_buckets._CHECK_S": 3,
+        "service.kv_buckets._PAUSED_S": 1,
+    },
     "denials": {
         "nats.connection.optional_requests._RETRY.max_s": 1,
         "nats.connection.optional_requests._DENIED_WITHIN_S": 0.5,
@@ -24,6 +28,7 @@ TIMERS = {
         "service.health.field_watch._REST_S": 0.2,
     },
     "freshness": {"service.freshness._INTERVAL_S": 0.3, "service.freshness._NO_RESPONDERS_S": 0.2},
+    "leftover notices": {"service.problem_notices._SETTLED_S": 10},
     "notices": {
         "service.notices._INTERVAL_S": 0.5,
         "service.notices._LASTING_S": 6,

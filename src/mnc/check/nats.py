@@ -43,7 +43,7 @@ from mnc.nats.config.permissions import (
     StreamUse,
     consumer_list,
 )
-from mnc.nats.config.redundancy import lost_redundancy, single_replica
+from mnc.nats.config.redundancy import is_standalone, lost_redundancy, single_replica
 from mnc.nats.config.stream_config import BATCH_FLAGS
 from mnc.nats.config.stream_info import StreamConfig, StreamInfo
 from mnc.nats.config.stream_usage import Reading, UsageHistory
@@ -234,7 +234,7 @@ class _StreamChecks:
         self._user = {} if isinstance(user, NatsError) else user
         self.account = None if isinstance(account, NatsError) else account
         found = answer if isinstance(answer, NatsError) else StreamInfo.of(answer)
-        others = await self._streams(streams)
+        others, is_listed = await self._streams(streams), not isinstance(streams, NatsError)
         plan = await self._plan_batches(found)
         info, refused = None, None
         if not isinstance(found, NatsError):
@@ -249,7 +249,7 @@ class _StreamChecks:
         config = self.config = None if info is None else info.config
         use = self._use(
             info,
-            missing=self._missing(config, others, is_listed=not isinstance(streams, NatsError)),
+            missing=self._missing(config, others, is_listed=is_listed),
             has_markers=not plan.waits_for_upgrade,
         )
         self.findings += permission_findings(use, self._granted, self._session.api.sent)
@@ -267,14 +267,14 @@ class _StreamChecks:
         flags = () if plan.refusal else BATCH_FLAGS
         configs = [other.config for other in others]
         self.known_configs = {it.name: it for it in (*configs, config) if it is not None}
-        is_clustered = self._is_clustered(info)
+        is_clustered = False if is_listed and is_standalone(others) else self._is_clustered(info)
         expected = (
             self._new_config(is_clustered)
             if info is None
             else retention.applied(info, self._wanted)
         )
         quota = None if self.account is None else Quota.of(self.account, expected.num_replicas)
-        self._note_missing_streams(expected, None if isinstance(streams, NatsError) else configs)
+        self._note_missing_streams(expected, configs if is_listed else None)
         self.findings += [
             findings.jetstream(quota),
             findings.publishing(
@@ -342,8 +342,8 @@ class _StreamChecks:
             has_them=has_them,
             servers=servers,
         )
-        if info is not None and single_replica(info, self._wanted):
-            return Check("NATS", "replicas").warning(found.found, found.remedy, Kind.SINGLE_REPLICA)
+        if is_clustered and info is not None and single_replica(info, self._wanted):
+            return Check("NATS", "replicas").warning(found.found, kind=Kind.SINGLE_REPLICA)
         if found.level == "ok" and info is not None and (lost := lost_redundancy(info)):
             return Check("NATS", "replicas").warning(lost, kind=Kind.REPLICA_OFFLINE)
         return found

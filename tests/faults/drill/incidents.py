@@ -9,7 +9,7 @@ from typing import NamedTuple
 from tests.injection import proxy
 from tests.injection.faults import Heal, Throttle
 from tests.support.credentials import Authority
-from tests.support.jetstream import change_stream
+from tests.support.jetstream import ask_jetstream, change_stream
 from tests.support.nats_cluster import NatsCluster
 from tests.support.nats_reader import request
 from tests.support.servers import reload
@@ -129,13 +129,31 @@ def no_nats_quorum(scene):
         servers.come_back(name)
 
 
-@incident("single_replica", "nats stream edit", is_in_ci=True)
+@incident("single_replica", "NATS_STREAM_REPLICAS=3", is_in_ci=True)
 def one_nats_server_started_late(scene):
+    """The remedy reaches every stream that mnc made, even the bucket of a paused collection."""
     servers = NatsCluster(scene.start_nats, late=["n3"])
-    scene.deploy(nats_server=servers).start()
+    buckets = {"NATS_KV_BUCKET": "{collection}", "NATS_PAYLOAD": "document"}
+    buckets |= {"MONGO_SNAPSHOT": "when_needed"}
+    scene.deploy(nats_server=servers, collections=["users", "movies"], **buckets).start()
+    scene.db.users.insert_one({"text": "x" * 2**21})
+    stream = scene.deployment.stream
+    made = [stream, f"{stream}_notices", f"OBJ_{stream}_payloads", "KV_users", "KV_movies"]
+
+    def have_replicas(count):
+        listed = ask_jetstream(servers.url, "STREAM.LIST").get("streams") or ()
+        found = {info["config"]["name"]: info["config"]["num_replicas"] for info in listed}
+        return found == dict.fromkeys(made, count)
+
     servers.join("n3")
     yield
-    servers.scale(scene.deployment.stream, replicas=3)
+    wait_until(lambda: have_replicas(1), what="all streams")
+    scene.run("pause", "movies")
+    scene.restart(NATS_STREAM_REPLICAS="3")
+    wait_until(lambda: have_replicas(3), timeout_s=90, what="the replicas")
+    for name in made:
+        servers.wait_replicated(name)
+    scene.run("resume", "movies")
 
 
 def _without_a_nats_server(scene, fault, *, of_leader=False):

@@ -32,6 +32,7 @@ def _alerts_about(code, scene):
 @pytest.mark.short_timers(
     "problems",
     "notices",
+    "leftover notices",
     "retries",
     "requests",
     "buckets",

@@ -135,6 +135,20 @@ def test_the_stream_and_the_payload_bucket_share_the_available_storage(deploy, s
     assert not connector.log("lane.failed")
 
 
+def test_a_single_server_with_a_cluster_name_is_not_told_to_add_replicas(deploy, start_own_nats):
+    """Such a server describes its streams like a server of a cluster, but rejects replicas."""
+    server = start_own_nats(extra_config="cluster {name: shop}")
+    deployment = deploy(nats_server=server, make_stream=False)
+    connector = deployment.start_ready()
+    wait_until(lambda: connector.get("/status").json()["streams"], what="a reading of the stream")
+    assert "single_replica" not in connector.get("/status").text
+
+    settings = deployment.settings | {"MONGO_WATCH_COLLECTIONS": "users"}
+    assert run_check(settings, "--json").level("NATS", "replicas") == "ok"
+    checked = run_check(settings | {"NATS_STREAM_REPLICAS": "3"}, "--json")
+    assert "not part of a cluster" in checked.text("NATS", "replicas")
+
+
 @pytest.mark.setting("NATS_STREAM_REPLICAS")
 def test_the_replicas_setting_applies_to_every_stream_and_bucket(deploy, start_own_nats, tmp_path):
     """NATS_STREAM_REPLICAS goes from 1 to 3, and mnc updates all of its streams and buckets.

@@ -53,12 +53,11 @@ _IN_CLUSTER = ClusterInfo(name="shop", leader="n1")
 
 def _single(config=_CREATED, cluster=_IN_CLUSTER, *, setting=None):
     info = replace(info_with({"name": "cs"}), config=config, cluster=cluster)
-    return single_replica(info, Retention(replicas=setting), ["cs_notices"])
+    return single_replica(info, Retention(replicas=setting))
 
 
-def test_a_stream_that_fell_back_to_one_replica_is_reported_with_the_commands_that_repair_it():
-    commands = "`nats stream edit cs --replicas=3; nats stream edit cs_notices --replicas=3`"
-    assert commands in _single().remedy
+def test_a_stream_that_fell_back_to_one_replica_is_reported_with_its_server():
+    assert "while the server n1 is down" in _single()
     assert _single(_CREATED.with_fields(num_replicas=3)) is None
 
 
