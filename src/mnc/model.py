@@ -292,6 +292,9 @@ class EncodedEvent(Struct, frozen=True):
     """Why the event is a dead letter; None if it isn't."""
     backfill: Backfill | None = None
     """The backfill's progress including this event; None outside of a backfill."""
+    lacks_image: bool = False
+    """Whether the subject or the headers lack their fields, because the event came without the
+    pre- or post-image that has them."""
 
     @property
     def size_bytes(self) -> int:

@@ -268,6 +268,14 @@ class Kind(Enum):
         "check the consumers that aren't idempotent, and then run `mnc dismiss` for the collection",
         _LOSSES,
     )
+    IMAGE_MISSING = _Definition(
+        "warning",
+        "deletes or updates were published without the fields for their subjects or headers, "
+        "because their pre- or post-images had expired or were never recorded",
+        "enable pre- and post-images, or raise MongoDB's expireAfterSeconds for them; correct the "
+        "consumers that rely on those fields, and then run `mnc dismiss` for the collection",
+        "problems.md#missing-pre--and-post-images",
+    )
     CONSUMER_LOST_EVENTS = _Definition(
         "critical",
         "events were removed before a durable consumer acknowledged them",

@@ -91,11 +91,13 @@ async def test_the_before_change_mode_determines_whether_events_have_a_pre_image
 async def test_a_missing_required_pre_or_post_image_raises_an_actionable_error(
     mongo_with, options, setting
 ):
-    """The error names the setting, and explains how to enable pre- and post-images."""
+    """The error names the setting, and both causes with their remedies: MongoDB reports neither."""
     with pytest.raises(ImageMissingError) as raised:
         await _changes(mongo_with(**options), images=False)
     assert setting in raised.value.message
     assert "changeStreamPreAndPostImages: {enabled: true}" in raised.value.remedy
+    assert "expired" in raised.value.message
+    assert "expireAfterSeconds" in raised.value.remedy
 
 
 async def test_requiring_pre_and_post_images_does_not_apply_to_unwatched_collections(mongo_with):

@@ -3,6 +3,7 @@
 Unless a docstring says otherwise, an argument is None if the user lacks the privilege to read it.
 """
 
+import math
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -328,6 +329,17 @@ def images(
         why = missing_images(lacking, misled)
         return check.warning(why.message, why.remedy, Kind.FILTER_INEFFECTIVE if misled else None)
     return check.ok(f"pre- and post-images are enabled for {format_names(wanting)}")
+
+
+def image_retention(retention_s: float) -> Finding:
+    """Show how long MongoDB keeps pre- and post-images. Infinity means as long as the oplog."""
+    check = Check("MongoDB", "image retention")
+    if retention_s == math.inf:
+        return check.ok("pre- and post-images are kept as long as the oplog")
+    return check.ok(
+        f"pre- and post-images expire after {format_duration(retention_s)} (expireAfterSeconds), "
+        "so a longer pause, outage or lag loses them, even if the oplog has time left"
+    )
 
 
 def clock(ahead_s: float, *, round_trip_s: float) -> Finding:

@@ -72,6 +72,12 @@ def missing_documents(null_documents: int) -> Sequence[Defect]:
     ]
 
 
+def absent_documents(change: ChangeEvent) -> int:
+    """Return the flags of the documents that `change` should have, but that are null or omitted."""
+    absent = {defect.field for defect in find_defects(change)}
+    return sum(bit for name, bit in _DOCUMENT_FIELDS.items() if name in absent)
+
+
 def find_defects(change: ChangeEvent) -> Sequence[Defect]:
     """Return all defects of `change`.
 

@@ -227,6 +227,17 @@ def marker_purged_after_a_crash(scene):
     assert scene.run("dismiss", "--all").stdout == "users: dismissed events_repeated\n"
 
 
+@incident("image_missing", "expireAfterSeconds")
+def delete_without_the_pre_image_for_its_header(scene):
+    """This user can't see that the images are disabled, so only the event shows it."""
+    scene.deploy_with_least_privilege(
+        NATS_HEADER_FIELDS="_id:Id", MONGO_FULL_DOCUMENT_BEFORE_CHANGE="whenAvailable"
+    ).start()
+    scene.db.users.delete_one({})
+    yield
+    assert scene.run("dismiss", "users").stdout == "users: dismissed image_missing\n"
+
+
 @incident("dead_letters", "mnc dead-letters")
 def dead_letter(scene):
     scene.deploy(NATS_OVERSIZE="deadletter").start()

@@ -8,7 +8,7 @@ from pymongo import MongoClient
 from tests.injection.faults import Heal, Hold, Trap
 from tests.injection.proxy import mongo_uri, nats_url, threaded
 from tests.integration.checking import create_stream, run_check
-from tests.support.guarded import DATABASE
+from tests.support.guarded import DATABASE, guarded_mongod
 from tests.support.jetstream import ask_jetstream
 from tests.support.login_server import login_server, token_login
 from tests.support.servers import failing, is_sharded, skipped_on_mongos, start_mongod_alone
@@ -156,6 +156,22 @@ def test_check_warns_if_required_pre_and_post_images_are_not_enabled(settings):
         assert 'collMod: "users"' in checked.text("MongoDB", "images")
         database.command("collMod", "users", changeStreamPreAndPostImages={"enabled": True})
     assert run_check(settings, "--json").level("MongoDB", "images") == "ok"
+
+
+def test_check_shows_when_images_expire_if_the_user_may_read_that(nats_server, database, tmp_path):
+    """The oplog may last for weeks, while its pre- and post-images are gone after minutes."""
+    settings = {"NATS_SERVER_URL": nats_server.url, "NATS_STREAM_NAME": database}
+    settings |= {"MONGO_FULL_DOCUMENT": "required"}
+    options = {"changeStreamOptions": {"preAndPostImages": {"expireAfterSeconds": 600}}}
+    with guarded_mongod(tmp_path / "guarded") as server, MongoClient(server.uri) as client:
+        as_root = settings | {"MONGO_URI": server.uri_of("root", options="&authSource=admin")}
+        by_default = run_check(as_root, "--json")
+        client.admin.command("setClusterParameter", options)
+        shown = run_check(as_root, "--json")
+        denied = run_check(settings | {"MONGO_URI": server.uri_of("minimal")}, "--json")
+    assert "as long as the oplog" in by_default.text("MongoDB", "image retention")
+    assert "expire after 10 min" in shown.text("MongoDB", "image retention")
+    assert (denied.code, "image retention" in denied.stdout) == (0, False)
 
 
 def test_check_reports_both_mongodb_and_nats_when_neither_is_reachable():

@@ -123,6 +123,26 @@ def test_a_table_is_not_reported_as_up_to_date_while_its_collection_has_a_dead_l
     assert not _is_current(world, "users", moment)
 
 
+def test_a_table_stays_up_to_date_after_a_delete_that_lacked_its_pre_image(make_world):
+    """The delete has no tenant in its subject, but the sink reads the events of all tenants."""
+    world = make_world(
+        collections=["users"],
+        NATS_SUBJECT="{stream}.{field:tenant}.{collection}.{operation}.{id}",
+        MONGO_FULL_DOCUMENT_BEFORE_CHANGE="whenAvailable",
+    )
+    connector = world.deployment.start_ready()
+    world.sink("users")
+    world.users.insert_many([{"_id": 1, "tenant": "acme"}, {"_id": 2, "tenant": "acme"}])
+    world.users.delete_one({"_id": 2})
+    wait_until(
+        lambda: "image_missing" in connector.get("/status").text,
+        timeout_s=TIMEOUT_S,
+        what="the problem",
+    )
+    _wait_until_current(world, "users")
+    world.wait_for_rows("select id from users", [("1",)])
+
+
 def test_a_missing_permission_for_the_freshness_subject_only_makes_freshness_unknown(
     make_world, start_own_nats
 ):

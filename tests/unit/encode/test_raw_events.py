@@ -38,6 +38,7 @@ from mnc.encode.defects import find_defects
 from mnc.encode.event import EXISTS, Encoder
 from mnc.encode.header_fields import HeaderField
 from mnc.encode.hidden_fields import Exclude, Hash, HiddenFields, Redact
+from mnc.encode.needed_images import NeededImages
 from mnc.encode.payloads import payload_writer
 from mnc.encode.progress_header import with_progress
 from mnc.encode.raw_events import RawEvent, RawEvents, backfill_tokens, read_keys
@@ -211,6 +212,39 @@ def test_encoding_events_in_bulk_gives_the_same_result_as_one_by_one(encoder):
         ]
         with patch("time.time_ns", int), patch.object(decoding, "_LONG_RUN_BYTES", 700):
             assert _split(events, encoder) == _split(events, encoder, encode_run=None)
+
+
+_AFTER, _BEFORE = "fullDocument", "fullDocumentBeforeChange"
+
+
+@pytest.mark.parametrize(
+    ("operation", "settings", "documents", "lacks_image"),
+    [
+        ("delete", ("updateLookup", "whenAvailable"), {_BEFORE: None}, True),
+        ("delete", ("updateLookup", "whenAvailable"), {_BEFORE: {"other": 1}}, False),
+        ("delete", ("updateLookup", "required"), {"truncated": [_BEFORE]}, True),
+        ("delete", ("whenAvailable", "off"), {}, False),
+        ("update", ("off", "whenAvailable"), {_BEFORE: None}, True),
+        ("update", ("whenAvailable", "off"), {_AFTER: None}, True),
+        ("update", ("updateLookup", "whenAvailable"), {_AFTER: None, _BEFORE: None}, True),
+        ("update", ("updateLookup", "whenAvailable"), {_AFTER: None, _BEFORE: {"a": 1}}, False),
+        ("update", ("updateLookup", "whenAvailable"), {_AFTER: {"a": 1}, _BEFORE: None}, False),
+        ("update", ("updateLookup", "off"), {_AFTER: None}, False),
+        ("replace", ("off", "whenAvailable"), {_AFTER: {"a": 1}, _BEFORE: None}, False),
+    ],
+)
+def test_both_encoders_flag_an_event_only_if_its_fields_needed_the_missing_image(
+    operation, settings, documents, lacks_image
+):
+    event = _event({}, operationType=operation)
+    del event[_AFTER]
+    reply, encoder = (
+        _reply(event | documents),
+        replace(_BY_FIELD, needed_images=NeededImages.of(*settings)),
+    )
+    ((message, _),) = _outcomes(reply, encoder)
+    assert message.lacks_image == lacks_image
+    _assert_same(reply, encoder)
 
 
 def test_ordinary_events_are_encoded_in_bulk():

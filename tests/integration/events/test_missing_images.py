@@ -1,0 +1,53 @@
+"""An event that lacks the pre-image for its subject or headers is recorded as a loss."""
+
+import json
+
+import pytest
+from tests.support.waiting import wait_until
+
+
+@pytest.mark.short_timers("requests", "watches")
+def test_a_delete_that_misses_its_tenant_is_reported_until_it_is_dismissed(deploy):
+    """The images are enabled by the time that mnc reads the delete, as after their expiry."""
+    deployment = deploy(
+        collections=["users"],
+        NATS_SUBJECT="{stream}.{field:tenant}.{collection}.{operation}.{id}",
+        MONGO_FULL_DOCUMENT_BEFORE_CHANGE="whenAvailable",
+    )
+    users = deployment.db.users
+    users.insert_many({"_id": number, "tenant": "acme"} for number in range(4))
+
+    def record_images(*, enabled):
+        deployment.db.command("collMod", "users", changeStreamPreAndPostImages={"enabled": enabled})
+
+    def wait_for_events(count):
+        wait_until(lambda: len(deployment.oracle.everything()) == count, what=f"{count} events")
+
+    def dismissed():
+        lines = deployment.run("dismiss", "--all", "--json").stdout.splitlines()
+        return [json.loads(line)["dismissed"] for line in lines]
+
+    connector = deployment.start_ready()
+    users.update_one({"_id": 0}, {"$set": {"n": 1}})  # the lookup supplies the tenant
+    wait_for_events(1)
+    record_images(enabled=True)
+    users.delete_one({"_id": 1})
+    wait_for_events(2)
+    assert dismissed() == []
+
+    record_images(enabled=False)
+    users.delete_one({"_id": 2})
+    record_images(enabled=True)
+    wait_for_events(3)
+    connector.kill()
+    connector = deployment.start_ready()
+    wait_until(lambda: "image_missing" in connector.get("/status").text, what="the problem")
+    deployment.run("snapshot", "users")
+    connector.wait_for_log("snapshot.completed")
+    assert dismissed() == ["image_missing"]
+
+    published = len(deployment.oracle.everything())
+    record_images(enabled=False)
+    users.delete_one({"_id": 3})
+    wait_for_events(published + 1)
+    assert dismissed() == ["image_missing"]
