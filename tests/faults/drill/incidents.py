@@ -131,7 +131,7 @@ def no_nats_quorum(scene):
 
 @incident("single_replica", "NATS_STREAM_REPLICAS=3", is_in_ci=True)
 def one_nats_server_started_late(scene):
-    """The remedy reaches every stream that mnc made, even the bucket of a paused collection."""
+    # The remedy reaches every stream that mnc made, even the bucket of a paused collection.
     servers = NatsCluster(scene.start_nats, late=["n3"])
     buckets = {"NATS_KV_BUCKET": "{collection}", "NATS_PAYLOAD": "document"}
     buckets |= {"MONGO_SNAPSHOT": "when_needed"}
@@ -229,7 +229,7 @@ def marker_purged_after_a_crash(scene):
 
 @incident("image_missing", "expireAfterSeconds")
 def delete_without_the_pre_image_for_its_header(scene):
-    """This user can't see that the images are disabled, so only the event shows it."""
+    # This user can't see that the images are disabled, so only the event shows it.
     scene.deploy_with_least_privilege(
         NATS_HEADER_FIELDS="_id:Id", MONGO_FULL_DOCUMENT_BEFORE_CHANGE="whenAvailable"
     ).start()
