@@ -29,6 +29,8 @@ _WORKER = f"{CONNECTOR}, stream, worker"
 _UP = f'up{{job="{JOB}"}}'
 _SINK_UP = f'up{{job="{SINK_JOB}"}}'
 
+OR_NO_TARGETS = f"or on () count by (namespace, service) (absent({_UP}))"
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Alert:
@@ -90,8 +92,7 @@ def _connectors_down() -> str:
     named = f'label_replace({without_pods}, "service", "$1", "statefulset", "(.+)")'
     return (
         f"(count by (namespace, service) ({_recent_targets(_UP)} or {named}) "
-        f"unless on (namespace, service) {_UP} == 1) "
-        f"or on () count by (namespace, service) (absent({_UP}))"
+        f"unless on (namespace, service) {_UP} == 1) {OR_NO_TARGETS}"
     )
 
 

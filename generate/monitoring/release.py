@@ -1,8 +1,8 @@
-"""Restricts the alerts to one Helm release.
+"""Adapts the alerts to a Helm release.
 
-Each release of the chart brings its own copy of the rules. If those selected every connector, two
-releases in one Prometheus would raise each alert twice. So every selector gets further matchers,
-with placeholders that .k8s/chart/templates/prometheusrule.yaml fills in.
+The rules still cover every connector and sink, because those may have no rules of their own. If two
+releases raise the same alert, Alertmanager merges the copies by their equal labels.
+.k8s/chart/templates/prometheusrule.yaml fills in the placeholders.
 """
 
 from __future__ import annotations
@@ -10,28 +10,18 @@ from __future__ import annotations
 import re
 from dataclasses import replace
 
-from generate.monitoring.alerts import Alert
-from generate.monitoring.targets import SINK_JOB
+from generate.monitoring.alerts import OR_NO_TARGETS, Alert
+from generate.monitoring.targets import JOB
 
-_SELECTOR = re.compile(r'(?<!")\b(?P<metric>up|(?:mnc|kube)_\w+)\b(?:\{(?P<matchers>.*?)\})?')
-_SINK_PODS = 'pod=~"<sink pods>.+|"'
+_OR_NO_OWN_TARGETS = (
+    "or count by (namespace, service) "
+    f'(absent(up{{job="{JOB}", namespace="<namespace>", service="<name>"}}))'
+)
+"""A release knows that its connector exists, even if there is no trace of it."""
 
 
 def of_release(alert: Alert) -> Alert:
-    """Return the alert for only one release's connector and sink."""
-    return replace(alert, expr=_SELECTOR.sub(_restricted, alert.expr))
-
-
-def _restricted(selector: re.Match[str]) -> str:
-    metric, matchers = selector["metric"], selector["matchers"] or ""
-    if metric.startswith("kube_"):
-        own = 'namespace="<namespace>"'
-    elif metric.startswith("mnc_postgres_") or f'job="{SINK_JOB}"' in matchers:
-        # The empty alternatives keep a sink outside Kubernetes, which has no rules of its own.
-        own = f'namespace=~"<namespace>|", {_SINK_PODS}'
-    else:
-        own = 'namespace="<namespace>", service="<name>"'
-    # The shared rules name the resources of the Kustomize deployment.
-    matchers = matchers.replace('pod=~"mnc-postgres-sink-.+|"', _SINK_PODS)
-    matchers = re.sub(r'((?:pod|service|statefulset|deployment)=~?")mnc', r"\1<name>", matchers)
-    return f"{metric}{{{', '.join(filter(None, (matchers, own)))}}}"
+    """Return the alert with the release's names, instead of those of the Kustomize deployment."""
+    expr = alert.expr.replace('pod=~"mnc-postgres-sink-', 'pod=~"<sink pods>')
+    expr = re.sub(r'((?:pod|service|statefulset|deployment)=~?")mnc', r"\1<name>", expr)
+    return replace(alert, expr=expr.replace(OR_NO_TARGETS, _OR_NO_OWN_TARGETS))

@@ -25,17 +25,11 @@ def _installed(folder, namespace, release, **values):
     return connector, by_kind["PrometheusRule"]["spec"]["groups"]
 
 
-def test_each_alert_is_raised_by_its_own_release_and_by_no_other(tmp_path):
-    """Also beside a release in the same namespace, and one of the same name in another."""
-    shop, own_rules = _installed(tmp_path, "production", "app", fullnameOverride="shop")
-    copies, copies_rules = _installed(tmp_path, "production", "copies")
-    staging, staging_rules = _installed(tmp_path, "staging", "shop")
-    # Two rules that raise the same alert would write one series, so mark those of the others.
-    for group in copies_rules + staging_rules:
-        for rule in group["rules"]:
-            rule["labels"]["raised_by"] = "another release"
-    groups = own_rules + copies_rules + staging_rules
-    assert_each_alert_fires(shop, [copies, staging], groups, tmp_path)
+def test_each_alert_of_a_release_fires_beside_healthy_releases(tmp_path):
+    """One of them is in the same namespace, and one has the same name in another."""
+    shop, rules = _installed(tmp_path, "production", "app", fullnameOverride="shop")
+    others = [Connector("production", "copies"), Connector("staging", "shop")]
+    assert_each_alert_fires(shop, others, rules, tmp_path)
 
 
 @pytest.mark.parametrize("values", [{}, {"nameOverride": "cdc"}], ids=str)
@@ -53,14 +47,16 @@ def test_a_release_that_is_never_scraped_fires_beside_a_healthy_one(values, tmp_
     evaluate([missing, healthy], tmp_path, rules)
 
 
-def test_a_release_covers_a_sink_outside_kubernetes_and_one_with_a_long_name(tmp_path):
+def test_a_release_covers_sinks_that_it_did_not_deploy_and_its_own_with_a_long_name(tmp_path):
     """Kubernetes shortens the names of pods, which must not look like a sink without pods."""
     long, rules = _installed(tmp_path, "production", "x" * 48)
     pod = f"{long.service}-postgres-sink"[:58] + "abcde"
     shortened = {f'up{{job="mnc-postgres-sink", namespace="production", pod="{pod}"}}': "1x40"}
     shortened |= long.exports({WANTED_SINKS % "mnc-postgres-sink": "1x40"})
     outside = Connector("", "").exports(sinks(a="0x40"))
+    kustomized = Connector("analytics", "mnc").exports(sinks(a="0x40"))
     tests = [
+        alert_test("MncPostgresAllSinksDown", FIRES, "Kustomize's sink is down", "5m", kustomized),
         alert_test("MncPostgresAllSinksDown", SILENT, "its pod answers", "5m", shortened),
         alert_test("MncPostgresAllSinksDown", FIRES, "a systemd service is down", "5m", outside),
     ]
