@@ -1,5 +1,7 @@
 """A Kubernetes API server with the controllers that create pods. The pods never run."""
 
+import copy
+import json
 import os
 import shutil
 from contextlib import ExitStack, contextmanager
@@ -7,6 +9,7 @@ from contextlib import ExitStack, contextmanager
 import pytest
 import trustme
 from tests.deploy.checkout import output_of
+from tests.deploy.manifests import the
 from tests.support.missing import require_program
 
 from mnc.embedded.servers import ServerProcess, free_port
@@ -55,6 +58,41 @@ def serve_kubernetes(folder):
             if name == "kube-apiserver":
                 server.wait_until(_is_ready, timeout_s=_START_TIMEOUT_S)
         yield
+
+
+def create_restricted_namespace(name):
+    """Create a namespace that enforces the restricted standard, and return its option."""
+    namespace = copy.deepcopy(the("infra", "Namespace"))
+    namespace["metadata"]["name"] = name
+    output_of("kubectl", "apply", "--filename=-", text=json.dumps(namespace))
+    return f"--namespace={name}"
+
+
+def define_operator_resources():
+    """Define the Prometheus operator's kinds. Unlike the real ones, these accept any spec."""
+    schema = {"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": True}}
+    definitions = [
+        {
+            "apiVersion": "apiextensions.k8s.io/v1",
+            "kind": "CustomResourceDefinition",
+            "metadata": {"name": f"{kind.lower()}s.monitoring.coreos.com"},
+            "spec": {
+                "group": "monitoring.coreos.com",
+                "scope": "Namespaced",
+                "names": {"kind": kind, "plural": f"{kind.lower()}s"},
+                "versions": [{"name": "v1", "served": True, "storage": True, "schema": schema}],
+            },
+        }
+        for kind in ("ServiceMonitor", "PodMonitor", "PrometheusRule")
+    ]
+    text = json.dumps({"apiVersion": "v1", "kind": "List", "items": definitions})
+    output_of("kubectl", "apply", "--filename=-", text=text)
+    output_of("kubectl", "wait", "--for=condition=Established", "--filename=-", text=text)
+
+
+def listed(kinds, *options):
+    """Return the resources that `kubectl get` lists."""
+    return json.loads(output_of("kubectl", "get", kinds, *options, "--output=json"))["items"]
 
 
 def _is_ready():

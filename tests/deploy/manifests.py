@@ -1,6 +1,7 @@
 """Helpers that render the manifests with kustomize."""
 
 import re
+import shutil
 from functools import cache
 
 import yaml
@@ -34,3 +35,26 @@ def the(folder, kind, name="mnc"):
 def _is_named(found, name):
     """Return whether `found` is `name`, with or without kustomize's hash suffix."""
     return re.fullmatch(rf"{re.escape(name)}(-[0-9a-z]{{10}})?", found) is not None
+
+
+def only(manifests, kind):
+    """Return the only one of these manifests that has this kind."""
+    (found,) = [manifest for manifest in manifests if manifest["kind"] == kind]
+    return found
+
+
+def production_copy(folder):
+    """Copy .k8s to a folder, and return the path of the production overlay's kustomization."""
+    copy = shutil.copytree(ROOT / ".k8s", folder / "k8s")
+    return copy / "overlays/production/kustomization.yaml"
+
+
+def selects(selector, labels):
+    """Return whether a label selector, or the selector of a Service, matches these labels."""
+    if not selector.keys() & {"matchLabels", "matchExpressions"}:
+        selector = {"matchLabels": selector}
+    expressions = selector.get("matchExpressions", [])
+    assert all(expression["operator"] == "In" for expression in expressions)
+    return selector.get("matchLabels", {}).items() <= labels.items() and all(
+        labels.get(expression["key"]) in expression["values"] for expression in expressions
+    )

@@ -2,7 +2,6 @@
 
 import json
 import re
-import shutil
 import subprocess
 
 import jsonschema
@@ -12,7 +11,7 @@ from generate.helm_chart import FOLDER, files
 from generate.monitoring.alerts import groups
 from tests.deploy.charts import templated
 from tests.deploy.checkout import ROOT
-from tests.deploy.manifests import rendered
+from tests.deploy.manifests import production_copy, rendered
 
 _VALUES = yaml.safe_load((FOLDER / "values.yaml").read_text())
 _SCHEMA = json.loads((FOLDER / "values.schema.json").read_text())
@@ -121,8 +120,7 @@ def test_the_documented_steps_open_the_ports_of_atlas(tmp_path):
     section = (ROOT / "docs/connect.md").read_text().partition("### Atlas")[2]
     values, patches = map(yaml.safe_load, re.findall(r"```yaml\n(.*?)```", section, re.DOTALL)[:2])
     of_helm = _deployed(values, tmp_path)["NetworkPolicy"]
-    copy = shutil.copytree(ROOT / ".k8s", tmp_path / "k8s")
-    overlay = copy / "overlays/production/kustomization.yaml"
+    overlay = production_copy(tmp_path)
     kustomization = yaml.safe_load(overlay.read_text())
     kustomization["patches"] += patches
     overlay.write_text(yaml.safe_dump(kustomization))

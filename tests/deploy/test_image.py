@@ -4,11 +4,15 @@ import json
 import re
 
 import pytest
-from tests.deploy.charts import sink_container
+from tests.deploy.charts import sink_container, templated
 from tests.deploy.checkout import ROOT, dockerfile, linter, output_of
 from tests.deploy.engines import IMAGE, Engine
+from tests.deploy.pods import Pod
 from tests.injection.faults import Heal, Hold
 from tests.injection.proxy import nats_url, threaded
+from tests.support.http_client import HTTP
+from tests.support.jetstream import last_of_subject
+from tests.support.waiting import wait_until
 
 from mnc.config import Settings
 from mnc.embedded.servers import free_port
@@ -145,6 +149,58 @@ def test_the_postgres_sink_runs_from_the_image_and_fills_a_table(engine, sink_se
             engine.ask("exec", name, "mnc-postgres", "--verify", "users")
     finally:
         engine.succeeds("rm", "--force", name)
+
+
+def test_the_charts_pod_publishes_an_outbox_message_and_a_masked_document(engine, deploy, tmp_path):
+    """The container has the pod's variables, mounts, user and limits, and passes its probes.
+
+    It shares the host's network, so it listens on a free port of the loopback address instead.
+    """
+    deployment = deploy(collections=["users", "outbox"])
+    name, port = f"{deployment.stream}-pod", free_port()
+    outbox = re.search(r"```toml\n(.*?)```", (ROOT / "docs/outbox.md").read_text(), re.DOTALL)[1]
+    values = {
+        "config": (
+            'mongo_watch_collections = ["users", "outbox"]\n'
+            'mongo_mask_fields = ["email:hash"]\n'
+            f'nats_stream_name = "{deployment.stream}"\n'
+            f"raft_cluster_size = 1\n{outbox}"
+        ),
+        "settings": {"MONGO_MASK_KEY_FILE": "/run/secrets/mnc/mask-key", "HTTP_HOST": "127.0.0.1"},
+        "env": [{"name": "HTTP_PORT", "value": str(port)}],
+        "urlSecrets": {"mongo": {"name": "operator", "key": "connectionString.standard"}},
+    }
+    secrets = {
+        "mnc": {"nats-server-url": deployment.nats_url, "mask-key": "sixteen or more characters"},
+        "operator": {"connectionString.standard": deployment.settings["MONGO_URI"]},
+    }
+    pod = Pod(templated(values, tmp_path), secrets)
+    (http,) = pod.container["ports"]
+    assert http["containerPort"] == Settings.model_fields["http_port"].default
+    options = pod.container_options(tmp_path / "pod", claimed_volume=name)
+    try:
+        connector = deployment.start(command=engine.running(f"--name={name}", *options, IMAGE))
+        connector.wait_ready()
+        for probe in ("livenessProbe", "readinessProbe"):
+            request = pod.container[probe]["httpGet"]
+            assert request["port"] == http["name"]
+            assert HTTP.get(f"http://127.0.0.1:{port}{request['path']}").status_code == 200
+        deployment.db["users"].insert_one({"_id": 1, "email": "ada@example.com"})
+        message = {"to": "billing", "type": "order_paid", "key": 7, "body": {"order": 7}}
+        deployment.db["outbox"].insert_one(message)
+
+        def published(subject):
+            place = (deployment.nats_url, deployment.stream, f"{deployment.stream}.{subject}")
+            return json.loads(wait_until(lambda: last_of_subject(*place), what=subject).payload)
+
+        assert published("outbox.billing.order_paid.2") == {"order": 7}
+        assert re.fullmatch(
+            "hmac-sha256:[0-9a-f]{64}", published("users.>")["fullDocument"]["email"]
+        )
+        assert connector.terminate() == 0
+    finally:
+        engine.succeeds("rm", "--force", name)
+        engine.succeeds("volume", "rm", name)
 
 
 def test_the_health_check_fails_if_mnc_is_not_running(engine):

@@ -8,10 +8,16 @@ from base64 import b64decode
 import pytest
 from generate.helm_chart import FOLDER as CHART
 from generate.monitoring.alerts import ALERTS
-from tests.deploy.charts import chart_without_sink
+from tests.deploy.charts import EVERY_VALUE, application_chart, chart_without_sink, released_chart
 from tests.deploy.checkout import dockerfile, output_of
-from tests.deploy.kubernetes import serve_kubernetes
-from tests.deploy.manifests import INSTANCE_LABELS, rendered, the
+from tests.deploy.kubernetes import (
+    create_restricted_namespace,
+    define_operator_resources,
+    listed,
+    serve_kubernetes,
+)
+from tests.deploy.manifests import INSTANCE_LABELS, only, rendered, the
+from tests.support.soak import variants
 from tests.support.waiting import wait_until
 
 from mnc import __version__
@@ -25,10 +31,21 @@ _PODS_TIMEOUT_S = 60.0
 _CLOSING_S = 5
 """The shutdown time on top of draining: closing the clients and finishing HTTP responses."""
 
+_OF_SHOP = "--selector=app.kubernetes.io/name=shop"
+
+_OLD_VALUES = {
+    "image": {"tag": "pinned"},
+    "settings": {"MONGO_WATCH_COLLECTIONS": "orders", "NATS_STREAM_MAX_BYTES": 10737418240},
+    "resources": {"limits": None},
+    "monitoring": {"enabled": True},
+    "postgresSink": {"enabled": True, "collections": ["orders"]},
+}
+
 
 @pytest.fixture(scope="module")  # an idle one would use CPU during all later tests
 def _kubernetes(tmp_path_factory):
     with serve_kubernetes(tmp_path_factory.mktemp("kubernetes")):
+        define_operator_resources()
         yield
 
 
@@ -55,8 +72,7 @@ def test_kubernetes_accepts_the_manifests_and_creates_all_pods(source, others):
         output_of("helm", "install", "mnc", CHART, f"--namespace={namespace}")
 
     def pods():
-        listed = output_of("kubectl", "get", "pods", f"--namespace={namespace}", "--output=json")
-        found = json.loads(listed)["items"]
+        found = listed("pods", f"--namespace={namespace}")
         return len(found) == _INSTANCES + others and found
 
     try:
@@ -80,9 +96,7 @@ def test_a_helm_upgrade_with_reused_values_can_enable_the_postgres_sink(tmp_path
     incomplete pods.
     """
     namespace = "--namespace=upgraded"
-    restricted = copy.deepcopy(the("infra", "Namespace"))
-    restricted["metadata"]["name"] = "upgraded"
-    output_of("kubectl", "apply", "--filename=-", text=json.dumps(restricted))
+    create_restricted_namespace("upgraded")
     output_of("helm", "install", "mnc", chart_without_sink(tmp_path), namespace)
     upgrade = ("helm", "upgrade", "mnc", CHART, namespace, "--reuse-values")
     output_of(*upgrade)
@@ -90,9 +104,7 @@ def test_a_helm_upgrade_with_reused_values_can_enable_the_postgres_sink(tmp_path
     output_of(*upgrade, "--set=postgresSink.enabled=true,postgresSink.collections={*}")
 
     def sinks():
-        selector = "--selector=app.kubernetes.io/name=mnc-postgres-sink"
-        listed = output_of("kubectl", "get", "pods", namespace, selector, "--output=json")
-        found = json.loads(listed)["items"]
+        found = listed("pods", namespace, "--selector=app.kubernetes.io/name=mnc-postgres-sink")
         return len(found) == 2 and found
 
     for pod in wait_until(sinks, timeout_s=_PODS_TIMEOUT_S, what="a sink and its standby"):
@@ -100,6 +112,86 @@ def test_a_helm_upgrade_with_reused_values_can_enable_the_postgres_sink(tmp_path
         assert container["args"] == ["--", "*"]
         assert container["resources"]["limits"]
         assert [volume["name"] for volume in pod["spec"]["volumes"]] == ["secrets"]
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("_kubernetes")
+def test_kubernetes_accepts_every_value_of_the_chart_and_creates_all_pods():
+    """The notes that Helm prints must name resources that exist."""
+    namespace = create_restricted_namespace("everything")
+    notes = output_of("helm", "install", "shop", CHART, namespace, "--values", EVERY_VALUE)
+    wait_until(lambda: len(listed("pods", namespace)) == 5, timeout_s=_PODS_TIMEOUT_S, what="pods")
+    (pod,) = re.findall(r"exec (\S+) -- mnc check", notes)
+    (sink,) = re.findall(
+        r"exec (\S+) -- mnc-postgres --verify '--schema=shop' '--' 'orders'", notes
+    )
+    output_of("kubectl", "get", namespace, f"pod/{pod}", sink)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("_kubernetes")
+@pytest.mark.parametrize("reuses_values", [False, True])
+def test_an_upgrade_from_the_last_release_and_its_rollback_keep_the_workloads(
+    reuses_values, tmp_path
+):
+    """With a pinned image, not even a pod restarts."""
+    namespace = create_restricted_namespace(f"reuse-{reuses_values}".lower())
+    values = _values_option(_OLD_VALUES, tmp_path)
+    output_of("helm", "install", "shop", released_chart(), namespace, values)
+    before = _specs(namespace)
+    output_of(
+        "helm", "upgrade", "shop", CHART, namespace, "--reuse-values" if reuses_values else values
+    )
+    after = _specs(namespace)
+    assert after.keys() - before.keys() == {("NetworkPolicy", "shop-postgres-sink-metrics")}
+    assert {name: after[name] for name in before} == before
+    output_of("helm", "rollback", "shop", "1", namespace)
+    assert _specs(namespace) == before
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("_kubernetes")
+def test_an_upgrade_with_reused_values_can_set_the_new_values(tmp_path):
+    """The old chart's default collections are among those values, but yield to the TOML file."""
+    namespace = create_restricted_namespace("new-values")
+    output_of("helm", "install", "shop", released_chart(), namespace)
+    new = {
+        "config": 'mongo_watch_collections = ["orders"]',
+        "podSecurityContext": {"runAsUser": "", "fsGroup": 7},
+        "nameOverride": "shop",
+        "fullnameOverride": "shop",
+        "serviceAccount": {"annotations": {"role": "mnc"}},
+    }
+    upgrade = ("helm", "upgrade", "shop", CHART, namespace, "--reuse-values")
+    for options in ([_values_option(new, tmp_path)], []):
+        output_of(*upgrade, *options)
+        found = listed("statefulsets,configmaps,serviceaccounts", namespace, _OF_SHOP)
+        assert "users,movies" not in json.dumps(found)
+        assert only(found, "ServiceAccount")["metadata"]["annotations"]["role"] == "mnc"
+        context = only(found, "StatefulSet")["spec"]["template"]["spec"]["securityContext"]
+        assert "runAsUser" not in context
+        assert (context["fsGroup"], context["runAsNonRoot"]) == (7, True)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("_kubernetes")
+@pytest.mark.parametrize("option", ["--reset-values", *variants("--reuse-values")])
+def test_a_dependency_can_be_upgraded_from_the_last_release_and_rolled_back(option, tmp_path):
+    """Its pods get a further label, which the StatefulSet's selector and claims must not get."""
+    namespace = create_restricted_namespace(f"dependency{option}")
+    old = application_chart(tmp_path / "old", dependency=released_chart())
+    new = application_chart(tmp_path / "new")
+    for chart in (old, new):  # or the application's Service and account would clash with mnc's
+        with (chart / "values.yaml").open("a") as values:
+            values.write("fullnameOverride: application\n")
+    output_of("helm", "install", "shop", old, namespace)
+    before = _specs(namespace)
+    output_of("helm", "upgrade", "shop", new, namespace, option)
+    old_set, new_set = (specs["StatefulSet", "shop"] for specs in (before, _specs(namespace)))
+    assert new_set["template"]["metadata"]["labels"]["mnc/connector"] == "shop"
+    assert new_set | {"template": None} == old_set | {"template": None}
+    output_of("helm", "rollback", "shop", "1", namespace)
+    assert _specs(namespace) == before
 
 
 @pytest.mark.parametrize("folder", _OVERLAYS)
@@ -183,6 +275,18 @@ def test_alerts_and_the_dashboard_are_deployed():
     dashboard = the("overlays/production", "ConfigMap", "mnc-dashboard")
     assert dashboard["metadata"]["labels"]["grafana_dashboard"] == "1"
     assert json.loads(dashboard["data"]["dashboard.json"])["title"] == "mnc"
+
+
+def _values_option(values, folder):
+    (folder / "values.json").write_text(json.dumps(values))
+    return f"--values={folder / 'values.json'}"
+
+
+def _specs(namespace):
+    """Return the live spec of each workload, Service, budget and policy, by kind and name."""
+    kinds = "statefulsets,deployments,services,poddisruptionbudgets,networkpolicies"
+    found = listed(kinds, namespace)
+    return {(each["kind"], each["metadata"]["name"]): each["spec"] for each in found}
 
 
 def _instance(folder):

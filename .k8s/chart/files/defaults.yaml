@@ -119,3 +119,4 @@ postgresSink:
   envFrom: []
   volumes: []
   volumeMounts: []
+defaultsVersion: 1

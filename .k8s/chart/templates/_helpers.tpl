@@ -10,7 +10,8 @@
 {{- else if contains (include "mnc.name" .) .Release.Name }}
   {{- .Release.Name }}
 {{- else }}
-  {{- .Release.Name }}-{{ .Values.nameOverride }}
+  {{- /* A StatefulSet with a longer name can't create pods. */}}
+  {{- print .Release.Name "-" .Values.nameOverride | trunc 52 | trimSuffix "-" }}
 {{- end }}
 {{- end }}
 
@@ -27,10 +28,10 @@ mnc/connector: {{ include "mnc.fullname" . | quote }}
 
 {{/*
 The labels of the StatefulSet's selector and volume claims. Kubernetes rejects any change of them,
-and existing releases have only the name.
+and existing releases, which had no overrides, have only the name.
 */}}
 {{- define "mnc.immutableLabels" -}}
-{{- if eq (include "mnc.name" .) .Release.Name -}}
+{{- if and (eq (include "mnc.name" .) .Release.Name) (eq (include "mnc.fullname" .) .Release.Name) -}}
 app.kubernetes.io/name: {{ .Release.Name | quote }}
 {{- else }}
   {{- include "mnc.selectorLabels" . }}

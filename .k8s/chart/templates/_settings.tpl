@@ -11,10 +11,10 @@ line. Helm's fromToml would do, but older versions of Helm lack it and would rej
 {{- $strings := `(?s:""".*?"""|'''.*?''')|("(?:[^"\\\n]|\\.)*"|'[^'\n]*')|#.*` }}
 {{- /* Drop the comments and the multi-line strings, in which a line can look like a key. */}}
 {{- $text := regexReplaceAll $strings (.Values.config | default "") "${1}" }}
-{{- $topLevel := regexSplit `(?m)^\s*\[\[\s*["']?collections["']?\s*[\].]` $text 2 | first }}
+{{- $topLevel := regexSplit `(?m)^[ \t\x{FEFF}]*\[\[\s*["']?collections["']?\s*\]\]` $text 2 | first }}
 {{- $found := dict }}
-{{- range regexFindAll `(?m)^[ \t\[]*["']?\w+["']?[ \t]*[=.\]].*` $topLevel -1 }}
-  {{- $_ := set $found (regexFind `\w+` . | upper) (regexReplaceAll `^[^=]*=?` . "" | trim) }}
+{{- range regexFindAll `(?m)^[ \t\x{FEFF}]*["']?\w+["']?[ \t]*=.*` $topLevel -1 }}
+  {{- $_ := set $found (regexFind `\w+` . | upper) (regexReplaceAll `^[^=]*=` . "" | trim) }}
 {{- end }}
 {{- toYaml $found }}
 {{- end }}
@@ -30,13 +30,13 @@ line. Helm's fromToml would do, but older versions of Helm lack it and would rej
 {{- $defaults := (include "mnc.defaults" . | fromYaml).settings }}
 {{- $file := include "mnc.fileSettings" . | fromYaml }}
 {{- $settings := dict }}
-{{- range $name, $value := include "mnc.merged" (list .Values.settings) | fromYaml }}
-  {{- $isDefault := eq (toString $value) (index $defaults $name | toString) }}
+{{- range $name, $value := include "mnc.variables" .Values.settings | fromJson }}
+  {{- $isDefault := eq $value (index $defaults $name | toString) }}
   {{- if not (and $isDefault (or (hasKey $file $name) (include "mnc.hasOwnFile" $))) }}
     {{- $_ := set $settings $name $value }}
   {{- end }}
 {{- end }}
-{{- toYaml $settings }}
+{{- toJson $settings }}
 {{- end }}
 
 {{/*
@@ -48,16 +48,16 @@ becomes the setting that can't delete the events of an existing stream.
 {{- define "mnc.installSettings" -}}
 {{- $defaults := (include "mnc.defaults" . | fromYaml).installSettings }}
 {{- $file := include "mnc.fileSettings" . | fromYaml }}
-{{- $given := include "mnc.settings" . | fromYaml }}
+{{- $given := include "mnc.settings" . | fromJson }}
 {{- $settings := dict }}
-{{- range $name, $value := include "mnc.merged" (list .Values.installSettings) | fromYaml }}
+{{- range $name, $value := include "mnc.variables" .Values.installSettings | fromJson }}
   {{- $variable := eq $name "NATS_STREAM_MAX_AGE" | ternary "NATS_NEW_STREAM_MAX_AGE" $name }}
-  {{- $isDefault := eq (toString $value) (index $defaults $name | toString) }}
+  {{- $isDefault := eq $value (index $defaults $name | toString) }}
   {{- if not (or (pick $given $name $variable) (pick $file $name $variable) (and $isDefault (include "mnc.hasOwnFile" $))) }}
     {{- $_ := set $settings $variable $value }}
   {{- end }}
 {{- end }}
-{{- toYaml $settings }}
+{{- toJson $settings }}
 {{- end }}
 
 {{/* Rejects the combinations of values that the schema can't. */}}
@@ -75,24 +75,31 @@ becomes the setting that can't delete the events of an existing stream.
 {{- end }}
 {{- end }}
 
-{{/* The sink's variables: its `settings`, and the name of mnc's stream unless they have one. */}}
-{{- define "mnc.sink.settings" -}}
-{{- $settings := include "mnc.merged" (list .Values.postgresSink.settings) | fromYaml }}
-{{- $stream := pick (include "mnc.settings" . | fromYaml) "NATS_STREAM_NAME" }}
-{{- $inFile := pick (include "mnc.fileSettings" . | fromYaml) "NATS_STREAM_NAME" }}
-{{- $isKnown := or $stream (not (or $inFile (include "mnc.hasOwnFile" .))) }}
-{{- if and (not $stream) (regexMatch `^["'][^$\\]+["']$` ($inFile.NATS_STREAM_NAME | default "")) }}
-  {{- $stream = dict "NATS_STREAM_NAME" (trimAll `"'` $inFile.NATS_STREAM_NAME) }}
-  {{- $isKnown = true }}
+{{/*
+The stream of mnc, if the values or the file name it. It is "?" if the chart can't know the name,
+because that comes from a Secret, a placeholder or a file that the user mounts.
+*/}}
+{{- define "mnc.stream" -}}
+{{- $stream := include "mnc.hasOwnFile" . | empty | ternary "" "?" }}
+{{- range pick (include "mnc.fileSettings" . | fromYaml) "NATS_STREAM_NAME" }}
+  {{- $stream = regexMatch `^["'][^$\\]+["']$` . | ternary (trimAll `"'` .) "?" }}
 {{- end }}
+{{- $stream = (include "mnc.settings" . | fromJson).NATS_STREAM_NAME | default $stream }}
 {{- range .Values.env }}
-  {{- if eq .name "NATS_STREAM_NAME" }}
-    {{- $stream = dict .name .value }}
-    {{- $isKnown = .value }}
+  {{- if eq .name "NATS_STREAM_NAME" }}{{ $stream = .value | default "?" }}{{ end }}
+{{- end }}
+{{- $stream }}
+{{- end }}
+
+{{/* The sink's variables: its `settings`, and the stream of mnc unless they name another. */}}
+{{- define "mnc.sink.settings" -}}
+{{- $settings := include "mnc.variables" .Values.postgresSink.settings | fromJson }}
+{{- $stream := include "mnc.stream" . }}
+{{- if and $stream (not $settings.NATS_STREAM_NAME) }}
+  {{- if eq $stream "?" }}
+    {{- fail "the chart can't tell which stream mnc writes to; set postgresSink.settings.NATS_STREAM_NAME" }}
   {{- end }}
+  {{- $_ := set $settings "NATS_STREAM_NAME" $stream }}
 {{- end }}
-{{- if not (or $isKnown $settings.NATS_STREAM_NAME) }}
-  {{- fail "the chart can't tell which stream mnc writes to; set postgresSink.settings.NATS_STREAM_NAME" }}
-{{- end }}
-{{- include "mnc.merged" (list $stream $settings) }}
+{{- toJson $settings }}
 {{- end }}

@@ -3,8 +3,8 @@ Begins every template, and is true unless the chart is disabled.
 
 `helm upgrade --reuse-values` takes the defaults from the installed chart, so the values that were
 added since then are missing, and this helper adds them to .Values. But a default that the user has
-removed with null is missing too, and must stay so. So maps are merged only for a chart from before
-the overrides of names, and only those maps which that chart didn't have.
+removed with null is missing too, and must stay so. So maps are merged only if `defaultsVersion`
+shows that the defaults are those of an earlier chart, and only the maps which that chart lacked.
 */}}
 {{- define "mnc.enabled" -}}
 {{- $defaults := include "mnc.defaults" . | fromYaml }}
@@ -13,9 +13,9 @@ the overrides of names, and only those maps which that chart didn't have.
   {{- if not (hasKey $sink $name) }}{{ $_ := set $sink $name $default }}{{ end }}
 {{- end }}
 {{- $_ := set .Values "postgresSink" $sink }}
-{{- if not (and (hasKey .Values "nameOverride") (hasKey .Values "fullnameOverride")) }}
+{{- if not .Values.defaultsVersion }}
   {{- $_ := unset $defaults.postgresSink "resources" }}
-  {{- include "mnc.addMissing" (list .Values (omit $defaults "settings" "installSettings" "resources" "storage")) }}
+  {{- include "mnc.addMissing" (list .Values (omit $defaults "settings" "installSettings" "replicas" "resources" "storage" "egress")) }}
 {{- end }}
 {{- if ne (toString .Values.enabled) "false" }}true{{ end }}
 {{- end }}
@@ -50,7 +50,22 @@ the overrides of names, and only those maps which that chart didn't have.
 {{- toYaml $merged }}
 {{- end }}
 
-{{/* A value as the text of a variable. Helm itself would print 10000000 as 1e+07. */}}
-{{- define "mnc.text" -}}
-{{ kindIs "string" . | ternary . (toJson .) }}
+{{/* A security context, without the fields that the user has removed with null or "". */}}
+{{- define "mnc.securityContext" -}}
+{{- $context := dict }}
+{{- range $field, $value := . }}
+  {{- if not (has $value (list nil "")) }}{{ $_ := set $context $field $value }}{{ end }}
+{{- end }}
+{{- toYaml $context }}
+{{- end }}
+
+{{/* Turns a map of settings into texts, without nulls. Helm itself would print 10000000 as 1e+07. */}}
+{{- define "mnc.variables" -}}
+{{- $texts := dict }}
+{{- range $name, $value := . }}
+  {{- if not (kindIs "invalid" $value) }}
+    {{- $_ := set $texts $name (kindIs "string" $value | ternary $value (toJson $value)) }}
+  {{- end }}
+{{- end }}
+{{- toJson $texts }}
 {{- end }}

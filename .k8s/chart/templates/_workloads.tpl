@@ -8,6 +8,7 @@ workload, and the other helpers in this file take such a description:
   urls                          for each URL: its `variable`, and its `source` in `urlSecrets`
 */}}
 
+{{/* Describes mnc. A URL in the TOML file replaces the default source of that URL. */}}
 {{- define "mnc.connector" -}}
 {{- $file := include "mnc.fileSettings" . | fromYaml }}
 {{- $defaults := (include "mnc.defaults" . | fromYaml).urlSecrets }}
@@ -25,6 +26,7 @@ urls:
   {{- end }}
 {{- end }}
 
+{{/* Describes the sink, which shares those of mnc's values that carry no credentials. */}}
 {{- define "mnc.sink" -}}
 {{- $own := .Values.postgresSink }}
 {{- $shared := pick .Values "imagePullSecrets" "nodeSelector" "tolerations" "affinity" "topologySpreadConstraints" "priorityClassName" "networkPolicy" }}
@@ -44,6 +46,7 @@ urls:
   - {{ dict "variable" "NATS_SERVER_URL" "source" ($own.urlSecrets).nats | toJson }}
 {{- end }}
 
+{{/* The labels of a workload's pods. The user's can't replace those that select the pods. */}}
 {{- define "mnc.podLabels" -}}
 {{ include "mnc.merged" (list .labels .values.podLabels .selectorLabels) }}
 {{- end }}
@@ -53,7 +56,7 @@ urls:
 serviceAccountName: {{ include "mnc.serviceAccountName" . | quote }}
 automountServiceAccountToken: {{ (.values.serviceAccount).automount | default false }}
 enableServiceLinks: false # variables such as NATS_PORT would look like misspelt settings
-securityContext: {{- include "mnc.merged" (list .values.podSecurityContext) | nindent 2 }}
+securityContext: {{- include "mnc.securityContext" .values.podSecurityContext | nindent 2 }}
 {{- range $field, $value := pick .values "imagePullSecrets" "nodeSelector" "tolerations" "affinity" "priorityClassName" }}
 {{- if $value }}
 {{ dict $field $value | toYaml }}

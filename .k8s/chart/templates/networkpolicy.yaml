@@ -19,7 +19,7 @@ spec:
       - key: statefulset.kubernetes.io/pod-name
         operator: In
         values:
-          {{- range until (int .Values.replicas) }}
+          {{- range until (max .Values.replicas 1 | int) }}
           - {{ $connector.name }}-{{ . }}
           {{- end }}
   {{- include "mnc.networkPolicyRules" $connector | nindent 2 }}

@@ -4,8 +4,8 @@
 
 {{- /* Kubernetes expands $(NAME) in arguments and variables, and turns $$ into $. */}}
 {{- $env := $secrets.env }}
-{{- range $name, $value := include "mnc.sink.settings" . | fromYaml }}
-  {{- $env = append $env (dict "name" $name "value" (include "mnc.text" $value | replace "$" "$$")) }}
+{{- range $name, $value := include "mnc.sink.settings" . | fromJson }}
+  {{- $env = append $env (dict "name" $name "value" (replace "$" "$$" $value)) }}
 {{- end }}
 apiVersion: apps/v1
 kind: Deployment
@@ -65,7 +65,7 @@ spec:
             periodSeconds: 5
             timeoutSeconds: 5
           resources: {{- toYaml $sink.values.resources | nindent 12 }}
-          securityContext: {{- toYaml $sink.values.securityContext | nindent 12 }}
+          securityContext: {{- include "mnc.securityContext" $sink.values.securityContext | nindent 12 }}
           volumeMounts: {{- concat $secrets.volumeMounts ($sink.values.volumeMounts | default list) | toYaml | nindent 12 }}
       volumes: {{- concat $secrets.volumes ($sink.values.volumes | default list) | toYaml | nindent 8 }}
 {{- include "mnc.serviceAccount" $sink }}

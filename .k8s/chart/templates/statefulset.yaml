@@ -7,7 +7,7 @@
 {{- $env := prepend $secrets.env (dict "name" "RAFT_NODE_NAME" "valueFrom" $podName) }}
 
 {{- /* A change of a checksum restarts the pods. */}}
-{{- $checksums := dict "checksum/settings" (include "mnc.settings" . | fromYaml | toJson | sha256sum) }}
+{{- $checksums := dict "checksum/settings" (toJson .Values.settings | sha256sum) }}
 {{- if .Values.config }}
   {{- $env = append $env (dict "name" "MNC_CONFIG" "value" "/etc/mnc/mnc.toml") }}
   {{- $_ := set $checksums "checksum/config" (sha256sum .Values.config) }}
@@ -72,7 +72,7 @@ spec:
             periodSeconds: 5
             timeoutSeconds: 2
           resources: {{- toYaml .Values.resources | nindent 12 }}
-          securityContext: {{- include "mnc.merged" (list .Values.securityContext) | nindent 12 }}
+          securityContext: {{- include "mnc.securityContext" .Values.securityContext | nindent 12 }}
           volumeMounts:
             - name: state
               mountPath: /var/lib/mnc # RAFT_LOG_PATH in the image
