@@ -55,6 +55,7 @@ monitoring:
   runbookUrl: https://docs.test/operations
   dashboard: { enabled: true, labels: { folder: data } }
 postgresSink:
+  podMonitor: true
   enabled: true
   collections: [orders]
   options: [--schema=shop]

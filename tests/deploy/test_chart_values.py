@@ -19,7 +19,7 @@ from tests.deploy.manifests import only, production_copy, rendered, selects
 from tests.support.missing import require_program
 
 _EVERYTHING = yaml.safe_load(EVERY_VALUE.read_text())
-_SINK = {"enabled": True, "collections": ["orders"]}
+_SINK = {"enabled": True, "collections": ["orders"], "podMonitor": True}
 _ALL_PARTS = {"postgresSink": _SINK, "monitoring": {"enabled": True}}
 _WORKLOADS = ("StatefulSet", "Deployment")
 _FOR_PROMETHEUS = ("ServiceMonitor", "PodMonitor", "PrometheusRule")
@@ -216,6 +216,12 @@ def test_the_documented_steps_let_the_usual_prometheus_load_the_alerts(tmp_path)
             assert only(manifests, kind)["metadata"]["labels"]["release"] == "prometheus"
         assert _admitted_namespaces(manifests) == ["observability"] * len(_WORKLOADS)
         _assert_each_selects_one_workload(manifests)
+
+
+def test_an_existing_release_gets_no_resource_of_a_new_kind(tmp_path):
+    """Whoever runs Helm may lack the permission for a PodMonitor, or have applied one already."""
+    values = _ALL_PARTS | {"postgresSink": {"enabled": True, "collections": ["orders"]}}
+    assert "PodMonitor" not in {manifest["kind"] for manifest in templated(values, tmp_path)}
 
 
 def test_the_chart_ships_the_dashboard(everything):

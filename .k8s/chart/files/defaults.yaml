@@ -88,6 +88,7 @@ monitoring:
 postgresSink:
   enabled: false
   collections: []
+  podMonitor: false
   options: []
   settings: {}
   secretName: ''

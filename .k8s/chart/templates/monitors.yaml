@@ -17,7 +17,7 @@ spec:
         - { targetLabel: job, replacement: mnc }
 {{- include "mnc.scrapingPolicy" (list $connector (print $connector.name "-monitoring") .Values.monitoring.namespace) }}
 
-{{- if .Values.postgresSink.enabled }}
+{{- if and .Values.postgresSink.enabled .Values.postgresSink.podMonitor }}
 {{- $sink := include "mnc.sink" . | fromYaml }}
 {{- /* Helm can't adopt what .k8s/postgres-sink/monitoring has created, so the names must differ. */}}
 {{- $name := print $sink.name "-metrics" }}
