@@ -286,6 +286,14 @@ class Kind(Enum):
         "consumer",
         _CONSUMERS,
     )
+    SNAPSHOT_WITHHELD = _Definition(
+        "warning",
+        "a collection arrived by `$out` or a rename, and got no snapshot, because it may be a copy "
+        "with fields that a section hides",
+        "if it is such a copy, exclude it in MONGO_WATCH_COLLECTIONS, drop it, or hide the fields "
+        "at the top level; to publish its documents, check `mnc preview`, and run `mnc snapshot`",
+        "fields.md#copies-of-a-collection",
+    )
     DEAD_LETTERS = _Definition(
         "warning",
         "dead letters: events that could not be published",

@@ -10,6 +10,7 @@ from mnc.mongo.read.discovery import MongoDiscoverySource
 
 
 async def _seen(source, known, since, *, count):
+    """Return the names in `ns` of the first events, apart from the creation of `known` ones."""
     stream = await source.open(known, since=since)
     found = {}
     try:
@@ -17,7 +18,9 @@ async def _seen(source, known, since, *, count):
             reply = await stream.next_reply(batch_size=100)
             for change in reply.events:
                 namespace = change["ns"]
-                found[namespace.get("coll")] = None
+                is_known = Namespace(namespace["db"], namespace.get("coll")) in known
+                if not (is_known and change["operationType"] == "create"):
+                    found[namespace.get("coll")] = None
             if len(found) >= count:
                 return list(found)
     finally:
@@ -87,7 +90,7 @@ async def test_discovery_sees_a_rename_to_a_name_that_matches_its_globs(mongo_di
     """Discovery, the change stream that looks for new collections, sees a rename into its glob.
 
     `users` becomes `orders_1`, which matches `orders_*`. The rename event arrives under the old
-    name, before anything is written to `orders_1`.
+    name, before anything is written to `orders_1`, and even if mnc knows that name.
     """
     await mongo_discovery.insert("users")
     source = mongo_discovery.source("orders_*")
@@ -96,7 +99,30 @@ async def test_discovery_sees_a_rename_to_a_name_that_matches_its_globs(mongo_di
     assert await _seen(source, (), start.cluster_time, count=1) == ["users"]
     await mongo_discovery.insert("orders_2")
     known = mongo_discovery.namespaces("orders_1")
-    assert await _seen(source, known, start.cluster_time, count=1) == ["orders_2"]
+    assert await _seen(source, known, start.cluster_time, count=2) == ["users", "orders_2"]
+
+
+async def test_the_history_of_a_name_tells_a_replacement_from_a_new_collection(mongo_discovery):
+    """The history also continues past a dropped database, which closes its change stream."""
+    source, database = mongo_discovery.source("orders_*"), mongo_discovery.changes.database
+    start = await source.current_token()
+    await mongo_discovery.insert("orders_gone")
+    await mongo_discovery.drop_database()
+    for name in ("orders_created", "orders_replaced"):
+        await mongo_discovery.insert(name)
+    for name in ("orders_new", "orders_replaced"):
+        await trio.to_thread.run_sync(database["orders_created"].aggregate, [{"$out": name}])
+    histories = await source.histories(since=start)
+    assert {
+        namespace.collection: (history.exists, bool(history.renamed_at), history.was_vacant)
+        for namespace, history in histories.items()
+        if namespace.collection.startswith("orders_")
+    } == {
+        "orders_gone": (False, False, False),
+        "orders_created": (True, False, False),
+        "orders_new": (True, True, True),
+        "orders_replaced": (True, True, False),
+    }
 
 
 async def test_discovery_sees_the_drop_or_rename_of_a_known_collection(mongo_discovery):
@@ -169,7 +195,7 @@ async def test_discovery_ignores_views_and_time_series_collections(mongo_discove
             "weather", timeseries={"timeField": "at"}
         )
         mongo_discovery.changes.database.command({"insert": "plain", "documents": [{"_id": 1}]})
-        mongo_discovery.changes.database["plain"].aggregate([{"$out": "copied"}])
+        mongo_discovery.changes.database["plain"].aggregate([{"$merge": "copied"}])
         mongo_discovery.changes.database.command("collMod", "seen", viewOn="copied", pipeline=[])
         mongo_discovery.changes.database.drop_collection("seen")
         mongo_discovery.changes.database.create_collection("last")

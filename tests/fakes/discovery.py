@@ -9,6 +9,8 @@ from tests.fakes.values import DATABASE
 from mnc.config import CollectionSettings
 from mnc.model import Namespace
 from mnc.mongo.read.change_stream import StartAt
+from mnc.mongo.read.name_history import add_events
+from mnc.service.arrivals import Arrivals
 from mnc.service.discovery import DatabaseDiscovery
 from mnc.service.release import Releaser
 from mnc.telemetry.lane import DiscoveryTelemetry
@@ -18,7 +20,16 @@ from mnc.telemetry.metrics import Metrics
 def discover(selection, known, *, oplog, store, stream=None, **parts):
     """Build the discovery of a database; `parts` override its default dependencies."""
     markers = FakeReleasedMarkers(stream or FakeStream())
+    source = FakeDiscoverySource(oplog, selection.wants)
+    settings_of = parts.get("settings_of", lambda _: CollectionSettings())
     usual = {
+        "arrivals": Arrivals(
+            source=source,
+            store=store,
+            requests=None,  # `SingleInstance` runs the tests that need requests
+            settings_of=settings_of,
+            exposed_by=lambda _: (),
+        ),
         "releaser": Releaser(
             key_of=lambda it: it.key(home=DATABASE),
             store=store,
@@ -26,7 +37,7 @@ def discover(selection, known, *, oplog, store, stream=None, **parts):
             empty_bucket=_has_no_bucket,
         ),
         "rng": random.Random(0),
-        "settings_of": lambda _: CollectionSettings(),
+        "settings_of": settings_of,
         "observer": DiscoveryTelemetry(selection.database, Metrics()),
         "markers": _no_markers,
         "other_markers": _no_markers,
@@ -35,7 +46,7 @@ def discover(selection, known, *, oplog, store, stream=None, **parts):
     return DatabaseDiscovery(
         initial=known,
         selection=selection,
-        source=FakeDiscoverySource(oplog, selection.wants),
+        source=source,
         store=store,
         **usual | parts,
     )
@@ -60,6 +71,12 @@ class FakeDiscoverySource:
         await self._oplog.current_token()
         wants = self._wants if among is None else among.__contains__
         return list(filter(wants, map(self._namespace, self._oplog.collections())))
+
+    async def histories(self, *, since):
+        await self._oplog.check_start(since.cluster_time)
+        histories = {}
+        add_events(histories, self._oplog.changes_of_names(), after=since)
+        return histories
 
     async def open(self, known, *, since):
         stream = await self._oplog.open((), start=StartAt(since))

@@ -2,19 +2,28 @@
 
 A section's list replaces the top-level list, and only the first matching section applies. So each
 collection's effective settings are compared with everything else that was written for it.
+
+Sections also apply by name, so a copy of a collection escapes its section. `ExposingGlobs` finds
+the globs under which such a copy would be published with more than the original.
 """
 
-from collections.abc import Collection, Iterator, Sequence
+import json
+import re
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from functools import cache, cached_property
+from typing import NamedTuple
 
-from mnc.config.aggregation_pipeline import computed_paths, removed_paths
-from mnc.config.collection import CollectionSettings, Section, is_within
+from mnc.config.aggregation_pipeline import changed_paths, computed_paths, removed_paths
+from mnc.config.collection import CollectionSettings, Section, is_within, split_mask
 from mnc.config.query import NO_QUERY
-from mnc.config.selection import Selections
+from mnc.config.selection import Selections, can_overlap, is_glob
 from mnc.config.settings import Settings
 from mnc.errors import Reason
+from mnc.formatting import format_names
 from mnc.model import Namespace
 
 _NOTHING_HIDDEN = CollectionSettings()
+_READS_DOCUMENT = re.compile(r"fullDocument\b|\$\$(ROOT|CURRENT)")
 
 
 def exposed_fields(settings: Settings, watched: Collection[Namespace] = ()) -> Sequence[Reason]:
@@ -61,6 +70,137 @@ def exposed_fields(settings: Settings, watched: Collection[Namespace] = ()) -> S
                 )
                 found.add(Reason(problem, remedy))
     return sorted(found)
+
+
+class _Glob(NamedTuple):
+    """A glob, and the sections for its databases that hide something."""
+
+    pattern: Namespace
+    selections: Selections
+    sections: Sequence[int]
+
+
+class ExposingGlobs:
+    """The globs that hide less than a section for one of their databases.
+
+    Only the settings are consulted, because no name and no event says what a copy was made from.
+    """
+
+    def __init__(self, settings: Settings, selections: Selections) -> None:
+        """Take the globs from `selections`, which can change without a restart."""
+        self.selections = selections
+        self._settings = settings
+        self._written = [section.over(_NOTHING_HIDDEN) for section in settings.collections]
+        self._exposed = cache(self._compare)
+
+    def warnings(self) -> Iterator[Reason]:
+        """Yield a warning for each of these globs."""
+        for glob in self._globs:
+            own = self._settings.for_collection(glob.pattern)
+            hiding = [index for index in glob.sections if self._exposed(index, own)]
+            names = [section_name(self._settings.collections, index) for index in hiding]
+            yield Reason(
+                f"the glob {self._settings.key_of(glob.pattern)} hides less than "
+                f"{format_names(names)}, so a backup or a renamed collection that the glob matches "
+                f"would publish {', '.join(self._exposed_in(hiding, own))}",
+                "hide these fields at the top level and in each section with a list of its own, or "
+                "watch collections by name; until then, a collection that arrives by `$out` "
+                "or a rename gets no automatic snapshot, but its changes are published; see "
+                "docs/fields.md#copies-of-a-collection",
+            )
+
+    def exposed_by(self, namespace: Namespace) -> Sequence[str]:
+        """Return what a collection publishes and a section hides, if such a glob found it."""
+        if not self._globs or self.selections.searched_in(namespace) is None:
+            return ()
+        matching = (glob for glob in self._globs if glob.selections.wants(namespace))
+        sections = {index for glob in matching for index in glob.sections}
+        return self._exposed_in(sections, self._settings.for_collection(namespace))
+
+    def why_withheld(self, namespace: Namespace) -> str:
+        """Return the message of a collection's problem `snapshot_withheld`."""
+        message = "the collection arrived by `$out` or a rename, and got no snapshot"
+        if exposed := self.exposed_by(namespace):
+            return f"{message}, which would publish what a section hides: {', '.join(exposed)}"
+        return f"{message}, because its glob hid less than a section at that time"
+
+    @cached_property
+    def _globs(self) -> Sequence[_Glob]:
+        settings, home, found = self._settings, self.selections.home, []
+        hiding = [at for at in range(len(self._written)) if self._exposed(at, _NOTHING_HIDDEN)]
+        for pattern in self._patterns() if hiding else ():
+            databases, own = [f"{pattern.database}.*"], settings.for_collection(pattern)
+            sections = [
+                index
+                for index in hiding
+                if can_overlap(databases, settings.collections[index].match, home=home)
+            ]
+            if self._exposed_in(sections, own):
+                found.append(_Glob(pattern, Selections.of([str(pattern)], home=home), sections))
+        return found
+
+    def _patterns(self) -> Collection[Namespace]:
+        """Return the watched globs, and the globs in `match` that give some of them other settings.
+
+        Taken as a name, a glob stands for the collections that only it and wider globs match.
+        """
+        watched = [
+            Namespace.within(database, glob)
+            for database, selection in self.selections.databases.items()
+            for glob in selection.globs
+        ]
+        entries = (
+            entry.removeprefix("!")
+            for section in self._settings.collections
+            for entry in section.match
+        )
+        narrower = [
+            pattern
+            for pattern in map(self._settings.namespace_of, entries)
+            if is_glob(pattern.collection)
+            and can_overlap([str(pattern)], map(str, watched), home=self.selections.home)
+        ]
+        return dict.fromkeys([*watched, *narrower]).keys()
+
+    def _exposed_in(self, sections: Collection[int], own: CollectionSettings) -> Sequence[str]:
+        return sorted({what for index in sections for what in self._exposed(index, own)})
+
+    def _compare(self, section: int, own: CollectionSettings) -> Sequence[str]:
+        return [*_exposed_in_copy(self._written[section], own)]
+
+
+def _exposed_in_copy(written: CollectionSettings, own: CollectionSettings) -> Iterator[str]:
+    """Yield what the settings `written` hide from a snapshot, and `own` would publish.
+
+    This is stricter than `_lost`, because nobody has chosen `own` for the documents of a copy.
+    """
+    yield from _lost(written, own, is_exception=False)
+    hashed = _hashed(own)
+    for path in {*written.hidden_fields} - {*_hashed(written)}:
+        if own.includes(path, partly=True) and _is_in(path, hashed):
+            yield f"a hash of {path}"
+    if written.mongo_query != NO_QUERY and own.mongo_query not in {NO_QUERY, written.mongo_query}:
+        yield "the documents outside its mongo_query"
+    for stage in json.loads(written.mongo_pipeline):
+        if stage not in json.loads(own.mongo_pipeline):
+            yield from _hidden_by_stage(stage, own)
+
+
+def _hidden_by_stage(stage: Mapping[str, object], own: CollectionSettings) -> Iterator[str]:
+    """Yield what a stage may hide. A field that it sets may replace a stored value."""
+    pipeline = json.dumps([stage])
+    if "$match" in stage and _READS_DOCUMENT.search(pipeline):
+        yield "the documents that its mongo_pipeline rejects"
+    for changed in changed_paths(pipeline):
+        root, _, path = changed.partition(".")
+        if root == "fullDocument" and not path:
+            yield "the documents that its mongo_pipeline removes or replaces"
+        elif root == "fullDocument" and _shows(own, path) and not _is_in(path, _unset(own)):
+            yield path
+
+
+def _hashed(own: CollectionSettings) -> Sequence[str]:
+    return [path for path, mask in map(split_mask, own.mongo_mask_fields) if mask == "hash"]
 
 
 def section_name(sections: Sequence[Section], index: int) -> str:

@@ -136,7 +136,8 @@ class LaneProgress:
     """Whether the collection is known to have no documents at `position`. Only discovery knows
     that, for a collection whose creation it has seen."""
     found_at: ResumeToken | None = None
-    """When discovery found the collection, if it begins at an earlier position with a snapshot.
+    """When discovery found the collection, if it begins at an earlier position with a snapshot, or
+    found it again after a drop.
 
     The documents may have arrived in between, with a rename. So the snapshot waits until the lane
     has passed this time. Otherwise consumers would discard the documents at the rename's event, and

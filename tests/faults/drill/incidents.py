@@ -689,6 +689,18 @@ def exclusion_in_the_wrong_database(scene):
     path.write_text(f'mongo_watch_collections = "*,!{scene.db.name}.fs.chunks"')
 
 
+@incident("snapshot_withheld", "ssn")
+def backup_under_a_glob(scene):
+    path = scene.folder / "mnc.toml"
+    path.write_text('[[collections]]\nmatch = "users"\nmongo_exclude_fields = ["ssn"]')
+    settings = {"MONGO_WATCH_COLLECTIONS": "users*", "MONGO_SNAPSHOT": "initial"}
+    scene.deploy(MNC_CONFIG=str(path), MONGO_WATCH_OPERATIONS="insert,drop", **settings).start()
+    scene.db.users.insert_one({"ssn": 1})
+    scene.db.users.aggregate([{"$out": "users_backup"}])
+    yield
+    scene.db.users_backup.drop()
+
+
 @incident("collection_missing", "usres", has_notice=False, is_in_ci=True)
 def misspelt_collection(scene):
     scene.deploy(MONGO_WATCH_COLLECTIONS="users,usres").start()

@@ -127,6 +127,36 @@ def test_a_collection_that_arrives_with_documents_gets_a_snapshot_after_its_rena
     wait_until(is_complete, timeout_s=60, what="all reports")
 
 
+@pytest.mark.short_timers("requests")
+def test_a_dropped_name_gets_a_snapshot_but_a_replaced_collection_does_not(deploy):
+    """With MONGO_SNAPSHOT=initial, MongoDB's event has to tell the two apart."""
+    settings = {"MONGO_SNAPSHOT": "initial", "MONGO_WATCH_OPERATIONS": "insert,drop"}
+    deployment = deploy(collections=(), MONGO_WATCH_COLLECTIONS="report_*", **settings)
+    database = deployment.db
+    database.staging.insert_one({"_id": 1})
+    connector = deployment.start_ready()
+
+    def wait_for(name, *operations):
+        def are_published():
+            messages = read_messages(deployment.nats_url, deployment.stream)
+            prefix = f"{deployment.stream}.{name}."
+            subjects = [message.subject for message in messages]
+            return [s.split(".")[2] for s in subjects if s.startswith(prefix)] == [*operations]
+
+        wait_until(are_published, timeout_s=60, what=f"{operations} of {name}")
+
+    for name in ("report_replaced", "report_dropped"):
+        database.staging.aggregate([{"$out": name}])
+        wait_for(name, "read")
+    assert connector.log("capture.untold") == []
+    database.report_dropped.drop()
+    for name in ("report_replaced", "report_dropped"):
+        database.staging.aggregate([{"$out": name}])
+    wait_for("report_dropped", "read", "drop", "read")
+    database.report_replaced.insert_one({"_id": 2})
+    wait_for("report_replaced", "read", "insert")
+
+
 def test_temporary_collections_of_mongodb_are_not_watched(deploy):
     """Commands such as `$out` fill a temporary collection. Only its final name is watched."""
     deployment = deploy(collections=_names(1, 4), MONGO_WATCH_COLLECTIONS=_GLOBS)

@@ -65,6 +65,7 @@ from mnc.position.plan import (
 from mnc.position.questions import (
     CurrentToken,
     HistoryLoss,
+    IsSnapshotWithheld,
     LastStreamSeq,
     NextChangeLoss,
     RandomId,
@@ -114,6 +115,7 @@ def _pauses(position, **fields):
 
 _CONFIRM_PAUSE = FinishRequests(Requests(pause="pause"))
 _HAS_REMOVED = StreamHasRemoved(30, 1_700_000_000)
+_NOT_WITHHELD = {IsSnapshotWithheld(): False}
 _QUIET = at(5).advance(token(9))
 _RELEASE = ReleaseRecord(
     database=NAMESPACE.database, token=token(7), included=(".*",), excluded=(), kept=frozenset()
@@ -774,7 +776,7 @@ def test_each_combination_of_marker_and_checkpoint_yields_the_expected_startup_s
     order, would lose or duplicate events after a crash.
     """
     usual = {} if _HAS_REMOVED in row.answers else {_HAS_REMOVED: False}
-    assert planned(plan_start, row, usual) == (row.plan, list(row.answers))
+    assert planned(plan_start, row, usual | _NOT_WITHHELD) == (row.plan, list(row.answers))
 
 
 @pytest.mark.parametrize("position", [at(5), _COPYING, _REWINDING])
@@ -785,7 +787,7 @@ def test_changing_the_filters_starts_a_snapshot_from_the_first_document(position
     """
     policy = {"filter_digest": "filter:new", "lost_history": "when_needed"}
     row = Row(Stored(stream_at(position), saved_at(position)), (), _NEW_GENERATION, policy)
-    (_, run), _ = planned(plan_start, row, {})
+    (_, run), _ = planned(plan_start, row, _NOT_WITHHELD)
     assert run.marker.generation.digest == "filter:new"
     assert run.marker.position.backfill.documents == 0
     assert run.marker.position.token > position.token

@@ -7,6 +7,7 @@ the end find mistakes in the settings: names that don't exist, or that can't be 
 import re
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from collections.abc import Set as AbstractSet
+from contextlib import aclosing
 from functools import cache
 from typing import Any
 
@@ -18,15 +19,18 @@ from mnc.config.change_streams import CaptureOptions
 from mnc.model import ALL_DATABASES, ClusterTime, Namespace, ResumeToken
 from mnc.mongo.connection.client import Client, MongoConnection
 from mnc.mongo.connection.failures import source_error
-from mnc.mongo.filters.names import NAME, has_collection, is_among, name_in
+from mnc.mongo.filters.names import NAME, has_collection, is_among
 from mnc.mongo.filters.pipeline import Stage
 from mnc.mongo.read.change_source import MongoChangeSource
 from mnc.mongo.read.change_stream import MongoChangeStream, StartAt
 from mnc.mongo.read.documents import collection_kinds
 from mnc.mongo.read.event_names import SELECTED_DATABASE
+from mnc.mongo.read.name_history import NameHistory, add_events
 
 _LISTED_TOGETHER = 16
 """How many databases one thread lists. A thread per database would cost more than the query."""
+
+_HISTORY_BATCH_SIZE = 1000
 
 
 async def watched_collections(
@@ -91,15 +95,39 @@ class MongoDiscoverySource:
     async def open(self, known: Collection[Namespace], *, since: ClusterTime) -> MongoChangeStream:
         """Open a change stream of the matching collections, except for those in `known`.
 
-        Drops and renames of known collections are included. The events carry no documents. Raises
-        ForeignPositionError if `since` is in the future, and other SourceErrors. If `since` has
-        left the oplog, either this call or the first reply raises PositionLostError.
+        The events that create, drop or rename a known collection are included. The events carry no
+        documents. Raises ForeignPositionError if `since` is in the future, and other SourceErrors.
+        If `since` has left the oplog, either this call or the first reply raises PositionLostError.
         """
-        is_new = _filter(self._selection, known)
+        is_known = is_among([namespace.name_in(self._selection.database) for namespace in known])
+        return await self._open(_filter(self._selection, is_known), since=since)
+
+    async def histories(self, *, since: ResumeToken) -> Mapping[Namespace, NameHistory]:
+        """Return the matching collections that were created, dropped or renamed after a token.
+
+        The result also has the other name of each rename. Raises like `open`.
+        """
+        histories = dict[Namespace, NameHistory]()
+        while True:
+            stream = await self._open(_filter(self._selection, True), since=since.cluster_time)
+            async with aclosing(stream):
+                while True:
+                    reply = await stream.next_reply(batch_size=_HISTORY_BATCH_SIZE)
+                    add_events(histories, reply.events, after=since)
+                    if reply.invalidated:
+                        break
+                    if reply.token.cluster_time >= stream.opening_time:
+                        return histories
+            # The event that closes a stream is the only one with its cluster time.
+            closed_at = reply.token.cluster_time
+            since = ResumeToken.before(closed_at.seconds, closed_at.increment + 1)
+
+    async def _open(self, passes: Mapping[str, object], *, since: ClusterTime) -> MongoChangeStream:
+        kept = dict.fromkeys(("ns", "to", "operationType", "operationDescription.dropTarget"), 1)
         stages: list[Stage] = [
-            {"$match": {"$expr": is_new}},
+            {"$match": {"$expr": passes}},
             # This keeps events small: they can't be too large, and a busy collection costs little.
-            {"$project": {"ns": 1, "to": 1, "operationType": 1, SELECTED_DATABASE: "$ns.db"}},
+            {"$project": {**kept, SELECTED_DATABASE: "$ns.db"}},
         ]
         stream = MongoChangeStream(self._connection, stages, options=self._options)
         try:
@@ -130,15 +158,13 @@ def _matches_any(expressions: Iterable[str]) -> Mapping[str, object]:
     return {"$or": [{"$regexMatch": {"input": NAME, "regex": each}} for each in expressions]}
 
 
-def _filter(selection: Selection, known: Collection[Namespace]) -> Mapping[str, object]:
-    """Return an expression for names that the globs select and that aren't in `known`.
+def _filter(selection: Selection, is_known: object) -> Mapping[str, object]:
+    """Return an expression for names that the globs select and that fail the test `is_known`.
 
-    Known names pass, too, when their collection is dropped or renamed.
+    Known names pass, too, when a collection gets or loses the name.
     """
     database = selection.database
-    is_known = is_among([it.name_in(database) for it in known])
-    is_ending = {"$in": ["$operationType", ["drop", "rename"]]}
-    stays = {"$not": [{"$and": [is_ending, {"$eq": [NAME, name_in("ns", database=database)]}]}]}
+    stays = {"$not": [{"$in": ["$operationType", ["create", "drop", "rename"]]}]}
     is_ruled_out = {"$or": [{"$and": [stays, is_known]}, _matches_any(selection.excluded)]}
     is_new = {"$and": [_matches_any(selection.included), {"$not": [is_ruled_out]}]}
     # Views and time series have no UUID. They only appear among expanded events.
