@@ -113,6 +113,8 @@ def test_cluster_messages_are_wire_compatible_with_an_old_release(message):
     said = from_json(encode(heard.message, group=heard.group, stamp=stamp))
     if message["kind"] == "Conflict":  # the old release ignores unknown fields
         assert said["message"].pop("snapshot_bytes") is None
+    if message["kind"] == "Hello":
+        assert said["message"].pop("gives_up_vote") is False
     assert said == message
 
 

@@ -58,8 +58,10 @@ class Leadership:
         self._last_balanced: tuple[object, ...] | None = None
         """The last arguments for which `rebalance` had nothing to do."""
 
-    def change_members(self, applied: ClusterState, newcomers: Mapping[NodeId, str]) -> None:
-        """Propose the next change of the membership. `newcomers` have sent a Hello with a name."""
+    def change_members(
+        self, applied: ClusterState, newcomers: Mapping[NodeId, str], departing: AbstractSet[NodeId]
+    ) -> None:
+        """Propose the next change of the membership; see `next_change`."""
         raft = self.raft
         change = next_change(
             raft.configuration,
@@ -70,11 +72,13 @@ class Leadership:
                     silent_s=self.detector.total_silent_turns(node, self.clock.turn)
                     * self._timing.tick_s,
                     is_caught_up=match_index >= raft.commit_index,
+                    has_joined=node in applied.members,
                 )
                 for node, match_index in raft.match_index.items()
             },
             newcomers=newcomers,
             names={node: member.name for node, member in applied.members.items()},
+            departing=departing,
             answers_within_s=self.detector.silent_after * self._timing.tick_s,
         )
         if change is not None:

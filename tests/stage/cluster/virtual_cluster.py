@@ -56,6 +56,8 @@ class VirtualCluster:
         self.register = FakeGroupRegister()
         self.processes = {}
         self.drain_s = _DRAIN_S
+        self.write_s = 0
+        """How long a write to a disk takes."""
         self.wanted = lambda _: COLLECTIONS
         """Returns the collections that should have owners, given those that have one."""
         self.newest_epoch = SINGLE_INSTANCE
@@ -87,7 +89,7 @@ class VirtualCluster:
                         timing=TIMING,
                     ),
                     storage=FakeStorage(disk),
-                    in_thread=_at_once,
+                    in_thread=self._write,
                     transport=self.network.connect(disk.node),
                     register=self.register,
                     newest_epoch=self._newest_epoch,
@@ -164,6 +166,10 @@ class VirtualCluster:
             raise self.newest_epoch
         return self.newest_epoch
 
+    async def _write(self, write):
+        await trio.sleep(self.write_s)
+        write()
+
     async def _run(self, number, process):
         with process.scope:
             await process.node.run(partial(self._assigned, number))
@@ -183,11 +189,6 @@ class VirtualCluster:
         await trio.sleep(self.drain_s)
         if process in self.processes.values():
             process.node.relinquish(name, epoch)
-
-
-async def _at_once(write):
-    await trio.lowlevel.checkpoint()
-    write()
 
 
 @asynccontextmanager

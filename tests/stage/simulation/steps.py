@@ -3,8 +3,9 @@
 A fault lasts for its `seconds` and then heals, while the next steps go on, so faults overlap. Every
 step also makes sense without those before it, so a failing sequence can be shortened.
 
-In an instance's fault, `who` is the target: an instance's number, "leader", a collection's owner,
-or one of MOMENTS. The races that matter last a millisecond, so random timing would rarely hit them.
+In an instance's fault, `who` is the target: an instance's number, "leader", one of OUTGOING, a
+collection's owner, or one of MOMENTS. The races that matter last a millisecond, so random timing
+would rarely hit them.
 """
 
 import random
@@ -20,7 +21,6 @@ from tests.stage.simulation.world import (
     SIZE,
     SLOW_LATENCY_S,
     TENANTS,
-    Instance,
     Setup,
 )
 
@@ -31,6 +31,12 @@ MOMENTS = ("batch", "shared batch", "marker", "renewal")
 """A fault can wait until any instance has sent one of these, and strike before that arrives."""
 
 _MOMENT_TIMEOUT_S = 35
+
+OUTGOING = tuple(f"outgoing {number}" for number in range(SIZE))
+"""The instances that the latest deploy replaces."""
+
+VOTE_HANDOVER_S = 0.08
+"""About how long after a `Deploy` the old instances are still handing over their votes."""
 
 MISSED = "it hits no instance"
 
@@ -51,7 +57,7 @@ class _Step:
         """Reject a misspelt name, with which the step would do nothing."""
         allowed = {
             "collection": COLLECTIONS,
-            "who": (*range(SIZE), "leader", *MOMENTS, *COLLECTIONS),
+            "who": (*range(SIZE), "leader", *OUTGOING, *MOMENTS, *COLLECTIONS),
             "server": tuple(SLOW_LATENCY_S),
         }
         for name in allowed.keys() & vars(self):
@@ -111,6 +117,29 @@ class Snapshot(_Step):
                 world.snapshots[self.collection].append(ids)
 
 
+@dataclass(frozen=True)
+class Deploy(_Step):
+    """Start new instances with empty disks, and send SIGTERM to the old ones once those are ready.
+
+    The next step begins with the first signal, so that a fault can hit the handover.
+    """
+
+    gap_s: float
+    """The time between two signals."""
+
+    async def play(self, world, faults):
+        old = world.deploy()
+        with trio.move_on_after(_MOMENT_TIMEOUT_S):
+            while not all(new.is_ready for new in world.instances):  # noqa: ASYNC110 - as a probe
+                await trio.sleep(0.5)
+        faults.start_soon(self._stop, old)
+
+    async def _stop(self, instances):
+        for instance in instances:
+            instance.shutdown.set()
+            await trio.sleep(self.gap_s)
+
+
 # --- faults of an instance -----------------------------------------------------------------------
 
 
@@ -136,7 +165,9 @@ class _InstanceFault(_Step):
         if isinstance(self.who, int):
             return [world.instances[self.who]]
         if self.who == "leader":
-            return [it for it in world.instances if it.is_leader]
+            return [instance for instance in world.processes if instance.is_leader]
+        if self.who in OUTGOING:
+            return world.outgoing[OUTGOING.index(self.who) :][:1]
         if self.who not in MOMENTS:
             return world.owners_of(self.who)
         with trio.move_on_after(_MOMENT_TIMEOUT_S):
@@ -159,7 +190,7 @@ class Stop(_InstanceFault):
             world.violations.append(f"{instance} didn't exit within SHUTDOWN_TIMEOUT_S")
             instance.kill()
         await trio.sleep(self.seconds)
-        world.instances[instance.number] = Instance(world, instance.number, instance.disk)
+        world.restart(instance, instance.disk)
 
 
 @dataclass(frozen=True)
@@ -173,8 +204,7 @@ class Kill(_InstanceFault):
     async def strike(self, world, instance):
         instance.kill(delivers=self.delivers)
         await trio.sleep(self.seconds)
-        disk = world.new_disk() if self.loses_disk else instance.disk
-        world.instances[instance.number] = Instance(world, instance.number, disk)
+        world.restart(instance, world.new_disk() if self.loses_disk else instance.disk)
 
 
 class Freeze(_InstanceFault):
@@ -255,7 +285,7 @@ class MongoOutage(_ServerFault):
 
 class NatsOutage(_ServerFault):
     async def strike(self, world):
-        for instance in world.instances:
+        for instance in world.processes:
             for session in instance.sessions:
                 session.disconnect(self.seconds, delivers=0)
         await world.suffer("NATS is down", self.seconds)
@@ -305,11 +335,25 @@ def generate(seed):
         max_age_s=rng.choice([0, 120]),
         inflight_batches=rng.choice([1, 1, 8]),
         assignment=rng.choice(["spread", "spread", "leader"]),
+        released=tuple(sorted(rng.sample(range(2 * SIZE), k=rng.choice([0, 0, 1, SIZE])))),
     )
     steps = []
     for _ in range(12):
-        steps += [_routine(rng), _fault(rng), Sleep(rng.choice([0, 0.01, 0.3, 1.5, 4, 12, 25]))]
+        if rng.random() < 0.1:
+            steps += deploy_with(_fault, rng)
+        else:
+            steps += [_routine(rng), _fault(rng, [rng.randrange(SIZE), "leader", *MOMENTS])]
+        steps.append(Sleep(rng.choice([0, 0.01, 0.3, 1.5, 4, 12, 25])))
     return setup, steps
+
+
+def deploy_with(fault, rng):
+    """Return the steps of a deploy during which `fault(rng, targets)` hits an instance."""
+    return [
+        Deploy(gap_s=rng.choice([0, 0, 0.01, 1])),
+        Sleep(round(rng.uniform(0, VOTE_HANDOVER_S), 4)),
+        fault(rng, [*range(SIZE), *OUTGOING, "leader", "leader"]),
+    ]
 
 
 def _routine(rng):
@@ -318,8 +362,8 @@ def _routine(rng):
     return rng.choices([*steps, Snapshot(rng.choice(BUSY))], weights=[3, 3, 2, 2, 2])[0]
 
 
-def _fault(rng):
-    who = rng.choice([rng.randrange(SIZE), "leader", *MOMENTS])
+def _fault(rng, targets):
+    who = rng.choice(targets)
     seconds, delivers = rng.choice([0.3, 2, 7, 20]), rng.choice([0, 1, 2, 1000])
     weights = {
         Stop(who, seconds): 3,

@@ -2,6 +2,7 @@
 
 import math
 from collections import defaultdict
+from contextlib import nullcontext
 from dataclasses import dataclass
 from functools import cached_property, partial
 from itertools import count
@@ -20,6 +21,7 @@ from tests.fakes.raft_storage import FakeDisk, FakeStorage
 from tests.fakes.source import FakeSource
 from tests.fakes.virtual_time import unix_time
 from tests.stage.simulation.freezer import PROCESS, Freezer
+from tests.stage.simulation.last_release import released_cluster_code
 from tests.stage.single_instance import watching
 from trio_util import AsyncValue
 
@@ -56,6 +58,9 @@ class Setup:
     """The stream's maximum age; 0 for none."""
     inflight_batches: int = 1
     assignment: str = "spread"
+    released: tuple[int, ...] = ()
+    """The numbers of the instances that run the last release's cluster code. Those of the first
+    deploy are 3 to 5."""
 
     @cached_property
     def settings(self):
@@ -104,7 +109,25 @@ class World:
         """The instance that has last sent a marker, and the messages of that write."""
         self._numbers = count()
         self.instances = [Instance(self, number, self.new_disk()) for number in range(SIZE)]
-        """The latest process on each machine."""
+        """The latest process on each machine of the latest deploy."""
+        self.outgoing = []
+        """The instances that deploys have replaced, newest first. They may still be running."""
+
+    @property
+    def processes(self):
+        return [*self.instances, *self.outgoing]
+
+    def deploy(self):
+        """Start instances with new names and empty disks. Return those that they replace."""
+        old = self.instances
+        self.outgoing = [*old, *self.outgoing]
+        self.instances = [Instance(self, each.number + SIZE, self.new_disk()) for each in old]
+        return old
+
+    def restart(self, instance, disk):
+        """Start the successor of a process that has ended, unless a deploy has replaced it."""
+        if instance in self.instances:
+            self.instances[instance.number % SIZE] = Instance(self, instance.number, disk)
 
     def new_disk(self):
         return FakeDisk(f"disk{next(self._numbers)}")
@@ -114,7 +137,7 @@ class World:
             self.source.write(name, document_id=next(self._numbers) % 20)
 
     def owners_of(self, collection):
-        return [it for it in self.instances if it.is_running and collection in it.lanes]
+        return [each for each in self.processes if each.is_running and collection in each.lanes]
 
     async def keep_time(self):
         """Let MongoDB's cluster time follow the clock."""
@@ -144,7 +167,7 @@ class Instance:
     def __init__(self, world, number, disk):
         self._world, self.number, self.disk = world, number, disk
         self.is_running = True
-        """False while it is frozen, and after it was told to stop or was killed."""
+        """False while it is frozen, during a `Stop`, and after it has exited or was killed."""
         self.shutdown, self.ended = trio.Event(), trio.Event()
         settings = world.setup.settings
         mongo = FakeMongoConnection(world.checkpoints, latency=partial(self._latency_s, "mongodb"))
@@ -163,7 +186,8 @@ class Instance:
             ),
         )
         named = settings.model_copy(update={"raft_node_name": str(self)})
-        self.service = build_service(named, drivers, http_port=0)
+        with released_cluster_code() if number in world.setup.released else nullcontext():
+            self.service = build_service(named, drivers, http_port=0)
         self.service.supervisor.builder.idle_lanes.saves_per_round = 1  # the others are extended
         world.nursery.start_soon(self._run)
 
@@ -178,6 +202,10 @@ class Instance:
     @property
     def is_leader(self):
         return self.service.ownership.status().get("role") == "leader"
+
+    @property
+    def is_ready(self):
+        return not self.service.probes.readiness()
 
     def stall(self, seconds):
         """Delay the instance's messages to NATS, including those already in flight."""
@@ -194,6 +222,7 @@ class Instance:
     async def _run(self):
         PROCESS.set(self)
         await self.service.run(self.shutdown)
+        self.is_running = False
         self.ended.set()
 
     def _latency_s(self, server):

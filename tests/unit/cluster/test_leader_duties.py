@@ -1,6 +1,7 @@
 """The leader detects failures, balances collections, and replaces unresponsive voters."""
 
 from collections import Counter
+from dataclasses import replace
 from itertools import product
 
 import pytest
@@ -134,14 +135,15 @@ def test_rebalancing_takes_all_collections_away_from_dead_members(state, wanted,
 _LEADER, _B, _C, _D, _E, _F = (NodeId(name) for name in "abcdef")
 _MEMBERS = [_LEADER, _B, _C, _D, _E, _F]
 _ANSWERS_WITHIN_S = 0.5
-_ALIVE = Follower(silent_s=0.1, is_caught_up=True)
-_BEHIND = Follower(silent_s=0.1, is_caught_up=False)
-_SILENT = Follower(silent_s=1.0, is_caught_up=True)
-_GONE = Follower(silent_s=GIVEN_UP_AFTER_S, is_caught_up=True)
-_GONE_LONG = Follower(silent_s=60, is_caught_up=False)
+_ALIVE = Follower(silent_s=0.1, is_caught_up=True, has_joined=True)
+_BEHIND = replace(_ALIVE, is_caught_up=False)
+_LEFT = replace(_ALIVE, has_joined=False)
+_SILENT = replace(_ALIVE, silent_s=1.0)
+_GONE = replace(_ALIVE, silent_s=GIVEN_UP_AFTER_S)
+_GONE_LONG = replace(_BEHIND, silent_s=60)
 
 
-def _next(voters, learners, *, size=3, newcomers=None, names=None):
+def _next(voters, learners, *, size=3, newcomers=None, names=None, departing=()):
     return next_change(
         Configuration(voters=frozenset(voters) | {_LEADER}, learners=frozenset(learners)),
         size=size,
@@ -149,6 +151,7 @@ def _next(voters, learners, *, size=3, newcomers=None, names=None):
         followers={**voters, **learners},
         newcomers=newcomers or {},
         names=names or {},
+        departing=frozenset(departing),
         answers_within_s=_ANSWERS_WITHIN_S,
     )
 
@@ -172,6 +175,7 @@ _RENEWED = {"names": {_B: "pod-1", _C: "pod-2", _D: "pod-2"}}
         # A learner that has caught up is promoted if a voter is missing.
         ({_B: _ALIVE}, {_D: _BEHIND}, {}, None),
         ({_B: _ALIVE}, {_D: _SILENT}, {}, None),
+        ({_B: _ALIVE}, {_D: _LEFT}, {}, None),
         ({_B: _ALIVE}, {_D: _ALIVE}, {}, Promote(_D)),
         # A learner replaces the voter that has been silent longest, after at least ten seconds.
         ({_B: _ALIVE, _C: _SILENT}, {_D: _ALIVE}, {}, None),
@@ -189,6 +193,15 @@ _RENEWED = {"names": {_B: "pod-1", _C: "pod-2", _D: "pod-2"}}
             {"names": {_C: "pod-2"}, "newcomers": {_D: "pod-2"}},
             Remove(_C),
         ),
+        # A departing voter is removed after a learner was promoted, or before if it has crashed.
+        (_WELL, {}, {"departing": [_C]}, None),
+        (_WELL, {_D: _BEHIND}, {"departing": [_C]}, None),
+        (_WELL, {_D: _ALIVE}, {"departing": [_C]}, Promote(_D)),
+        (_WELL, {_D: _ALIVE}, {"departing": [_LEADER]}, Promote(_D)),
+        ({**_WELL, _D: _ALIVE}, {_E: _ALIVE}, {"departing": [_LEADER, _C]}, Remove(_C)),
+        ({**_WELL, _D: _ALIVE}, {_E: _ALIVE}, {"departing": [_LEADER]}, None),
+        ({_B: _ALIVE, _C: _SILENT}, {_D: _ALIVE}, {"departing": [_C]}, Remove(_C)),
+        (_WELL, {_D: _ALIVE}, {"departing": [_E]}, None),
         # A silent learner is removed, unless it was just added.
         (_WELL, {_D: _SILENT}, {}, None),
         (_WELL, {_D: _GONE}, {}, Remove(_D)),
