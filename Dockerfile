@@ -14,8 +14,9 @@ RUN apt-get update \
     && apt-get install --yes --no-install-recommends gcc libc6-dev \
     && rm -rf /var/lib/apt/lists/*
 COPY locks/build.txt locks/serve.txt locks/otel.txt locks/sink.txt locks/
-# The lock file to install: "serve", or "otel" to include tracing.
-ARG LOCK=serve
+# The lock file to install: "otel", or "serve" to leave out tracing. Users can't add a package to a
+# published image.
+ARG LOCK=otel
 # Install dependencies before copying the source, so that source changes reuse this layer.
 RUN python -m venv tools \
     && tools/bin/pip install --require-hashes --requirement locks/build.txt \
@@ -34,15 +35,17 @@ RUN tools/bin/pip wheel --no-deps --no-build-isolation --wheel-dir dist . ./clie
 FROM python:3.11-slim-bookworm
 ARG VERSION=unknown
 ARG REVISION=unknown
+ARG SOURCE=unknown
 LABEL org.opencontainers.image.title="mnc" \
       org.opencontainers.image.description="Change data capture from MongoDB to NATS JetStream: exactly once and in order." \
       org.opencontainers.image.licenses="MIT" \
       org.opencontainers.image.version="${VERSION}" \
-      org.opencontainers.image.revision="${REVISION}"
+      org.opencontainers.image.revision="${REVISION}" \
+      org.opencontainers.image.source="${SOURCE}"
 COPY --from=build /app /app
 # The user is numeric, so that Kubernetes can verify runAsNonRoot. A new volume inherits the
-# folder's owner.
-RUN install --directory --owner=10001 --group=10001 --mode=0750 /var/lib/mnc
+# folder's mode, which lets a platform run the container as any other user.
+RUN install --directory --owner=10001 --group=10001 --mode=1777 /var/lib/mnc
 ENV PATH=/app/bin:$PATH \
     PYTHONDONTWRITEBYTECODE=1 \
     RAFT_LOG_PATH=/var/lib/mnc
@@ -51,14 +54,9 @@ WORKDIR /var/lib/mnc
 VOLUME /var/lib/mnc
 EXPOSE 3000
 STOPSIGNAL SIGTERM
-# Probe /livez, because a restart doesn't bring MongoDB or NATS back. Unlike urllib, http.client
-# ignores proxy variables in the environment. The sink passes if it runs with --http-port 3000.
-HEALTHCHECK --interval=10s --timeout=5s --start-period=10s --retries=3 CMD ["python", "-c", "\
-import http.client, os, sys; \
-host = os.environ.get('HTTP_HOST') or '::'; \
-host = '127.0.0.1' if host in ('0.0.0.0', '::') else host; \
-server = http.client.HTTPConnection(host, int(os.environ.get('HTTP_PORT') or 3000), timeout=3); \
-server.request('GET', '/livez'); \
-sys.exit(server.getresponse().status != 200)"]
+# Probe /livez, because a restart doesn't bring MongoDB or NATS back. The sink passes if it runs
+# with --http-port 3000. -P keeps the working directory, which anyone can write to, out of sys.path.
+HEALTHCHECK --interval=10s --timeout=5s --start-period=10s --retries=3 \
+    CMD ["python", "-P", "-m", "mnc.health_check"]
 ENTRYPOINT ["mnc"]
 CMD ["serve"]

@@ -135,6 +135,7 @@ jobs:
           build-args: |
             VERSION=${{ steps.names.outputs.version }}
             REVISION=${{ github.sha }}
+            SOURCE=${{ github.server_url }}/${{ github.repository }}
           sbom: true
           push: true
           tags: ${{ steps.names.outputs.image }}:${{ steps.names.outputs.version }}

@@ -52,8 +52,8 @@ class Engine:
         """Return the command that runs a container with options of `docker run`."""
         return [*self._command, *self._run, *arguments]
 
-    def run(self, program, *arguments):
-        return self.ask(*self._run, f"--entrypoint={program}", IMAGE, *arguments)
+    def run(self, program, *arguments, options=()):
+        return self.ask(*self._run, *options, f"--entrypoint={program}", IMAGE, *arguments)
 
     def _use_podman(self, home):
         if os.geteuid() != 0 or not shutil.which("podman") or not shutil.which("mmdebstrap"):

@@ -84,23 +84,25 @@ def test_the_image_declares_its_user_port_health_check_and_labels(engine):
     assert config["User"] == "10001:10001"
     assert list(config["ExposedPorts"]) == ["3000/tcp"]
     assert config["Healthcheck"]["Test"] == ["CMD", *_health_check()]
-    labels = ("title", "description", "licenses", "version", "revision")
+    labels = ("title", "description", "licenses", "version", "revision", "source")
     assert {f"org.opencontainers.image.{label}" for label in labels} <= config["Labels"].keys()
 
 
-def test_only_the_state_volume_is_writable_in_the_container(engine):
-    """With a read-only root filesystem, the non-root user can still write to /var/lib/mnc."""
+@pytest.mark.parametrize(("options", "user"), [([], "10001"), (["--user=4711:4712"], "4711")])
+def test_only_the_state_volume_is_writable_in_the_container(engine, options, user):
+    """With a read-only root filesystem, any user that a platform picks can write /var/lib/mnc."""
     folders = ["/app", "/app/lib", "/etc", "/tmp", "/var/lib/mnc"]  # noqa: S108 - in the container
     write = 'for folder; do touch "$folder/x" 2>/dev/null && echo "$folder"; done; id -u'
-    assert engine.run("sh", "-c", write, "sh", *folders).split() == ["/var/lib/mnc", "10001"]
+    written = engine.run("sh", "-c", write, "sh", *folders, options=options)
+    assert written.split() == ["/var/lib/mnc", user]
 
 
 def test_the_image_has_the_runtime_packages_but_no_build_tools(engine):
-    """The image omits pip, hatchling and pytest, but has mnc's C extension for BSON to JSON."""
+    """The image omits pip, hatchling and pytest, but has mnc's C extension and can trace."""
     packages = engine.run("sh", "-c", "ls /app/bin /app/lib/python*/site-packages").split()
     assert {"mnc", "trio", "pymongo_auth_aws"} <= set(packages)  # an extra can't be added later
     assert not [name for name in packages if name.startswith(("pip", "hatchling", "pytest"))]
-    engine.run("python", "-c", "import mnc.encode._transcoder")
+    engine.run("python", "-c", "import mnc.encode._transcoder, mnc.telemetry.otel")
 
 
 def test_a_new_container_on_the_same_volume_rejoins_as_the_same_cluster_member(
@@ -206,7 +208,7 @@ def test_the_charts_pod_publishes_an_outbox_message_and_a_masked_document(engine
 def test_the_health_check_fails_if_mnc_is_not_running(engine):
     """A failing health check is what makes the platform replace the container."""
     with pytest.raises(AssertionError, match="refused"):
-        engine.run(*_health_check())
+        engine.run(*_health_check(), options=[f"--env=HTTP_PORT={free_port()}"])
 
 
 def test_a_container_needs_at_most_120_mb_plus_its_inflight_limit_during_a_nats_outage(
