@@ -32,6 +32,7 @@
 | `writer` | seeded random changes to a few collections |
 | `tenants` | seeded changes to databases with the same collection names |
 | `live_consumer` | a consumer that keeps up with an expiring stream |
+| `handlers` | a worker's handlers that use common libraries |
 | `bystanders` | a worker, a stopped consumer and a lagging one |
 
 | Checks | |

@@ -1,6 +1,6 @@
 """A stand-in for a third party's HTTP server."""
 
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from threading import Thread
 
@@ -12,9 +12,10 @@ def http_server(answer):
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self):
             status, body = answer(self.rfile.read(int(self.headers.get("Content-Length", 0))))
-            self.send_response(status)
-            self.end_headers()
-            self.wfile.write(body)
+            with suppress(ConnectionError):  # the client may have given up
+                self.send_response(status)
+                self.end_headers()
+                self.wfile.write(body)
 
         do_POST = do_GET  # noqa: N815 - its name in the base class
 

@@ -1,6 +1,7 @@
 """What `RateLimitError` and `PermanentError` do, on a model of JetStream in virtual time."""
 
 import math
+import socket
 from decimal import Decimal
 from itertools import pairwise
 
@@ -8,7 +9,7 @@ import pytest
 from generate.worker_model.core import Settings
 from generate.worker_model.world import World
 from mnc_client import PermanentError, RateLimitError
-from mnc_client.worker.causes import is_permanent, requested_wait_s
+from mnc_client.worker.causes import describe, is_permanent, requested_wait_s, type_of
 from tests.support.soak import seeds
 
 _ALL = {
@@ -38,6 +39,41 @@ def test_causes_are_found_in_a_task_groups_errors_but_not_behind_another_error()
     converted = RuntimeError()
     converted.__cause__ = group
     assert (requested_wait_s(converted), is_permanent(converted)) == (None, False)
+
+
+def _caused(error, cause):
+    error.__cause__ = cause
+    return error
+
+
+@pytest.mark.parametrize(
+    ("error", "name"),
+    [
+        (_caused(KeyError(), ValueError()), "KeyError"),
+        (_caused(KeyError(), ConnectionRefusedError()), "ConnectionRefusedError"),
+        (ExceptionGroup("", [ExceptionGroup("", [KeyError()]), ValueError()]), "KeyError"),
+        (ExceptionGroup("", [KeyError(), socket.gaierror()]), "gaierror"),
+    ],
+)
+def test_the_reported_type_is_that_of_a_connection_problem_or_the_first_member(error, name):
+    assert type_of(error) == name
+
+
+def test_a_description_has_the_members_and_causes_but_no_other_properties():
+    class RequestError(Exception):
+        def __repr__(self):
+            return "RequestError(headers={'Authorization': 'secret'})"
+
+    class BrokenError(Exception):
+        def __str__(self):
+            raise AttributeError
+
+    request = RequestError("failed")
+    request.__context__ = _caused(OSError("refused"), request)
+    assert describe(ExceptionGroup("both", [request, BrokenError()])) == (
+        "ExceptionGroup: both (2 sub-exceptions); caused by RequestError: failed; "
+        "caused by OSError: refused; caused by BrokenError"
+    )
 
 
 def _limit_while(world, condition, retry_after_s=0):

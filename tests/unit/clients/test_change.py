@@ -49,3 +49,10 @@ def test_make_change_rejects_an_unknown_operation_or_a_missing_id(operation, err
     """`make_change()` is the Python client's helper that builds change objects for users' tests."""
     with pytest.raises(ValueError, match=error):
         make_change(operation)
+
+
+def test_editing_a_document_leaves_a_compound_id_as_it_is():
+    """A search index demands a document without its `_id`, and stores it under `change.id`."""
+    change = make_change("insert", {"_id": {"shop": "a", "number": 1}})
+    change.document.pop("_id").clear()
+    assert change.id == {"shop": "a", "number": 1}

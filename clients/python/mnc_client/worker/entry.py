@@ -19,6 +19,7 @@ class Entry:
     delivery: Delivery
     """The latest delivery of the message to this replica."""
     change: Change
+    """The user's functions only get copies of it."""
     collection: str
     key: str
     """Changes with the same key stay in order. A *barrier*, such as a drop, has none."""
@@ -29,13 +30,12 @@ class Entry:
     """The worker's batch size, or 1 for a change that always comes alone."""
     order_key: str = ""
     """A second key, from `order_by` or the header `Mnc-Key`; empty if there is none."""
-    order_error: Exception | None = None
+    order_error: BaseException | None = None
     """What `order_by` has raised. Every attempt fails with it."""
     is_shared: bool = False
     """Whether every partition receives the message."""
     state: Literal["waiting", "running", "failed", "done"] = "waiting"
     """A change is `failed` until the replica has decided what follows."""
-    was_started: bool = False
     retry_at_s: float = 0
     split_size: int = 0
     """The size to which failures have cut the change's batch; 0 if they haven't."""
