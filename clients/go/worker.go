@@ -54,8 +54,9 @@ type Worker struct {
 	// Window says how many unhandled changes the replica holds of each partition. The default
 	// follows from Concurrency and BatchSize.
 	Window int
-	// Timeout is the deadline of the handler's context; 0 is unlimited. A handler that is still
-	// running a second later is abandoned: its attempt has failed, and it may finish after later changes.
+	// Timeout is the deadline of the handler's context; 0 is unlimited. A call that exceeds it has failed,
+	// even if it returns nil. A handler that is still running a second later is abandoned, and may
+	// finish after later changes.
 	Timeout time.Duration
 	// WaitForStream waits for a missing stream instead of failing.
 	WaitForStream bool
@@ -72,7 +73,8 @@ type Worker struct {
 // Run calls handler for each change: in order for each document, and from several goroutines with
 // Concurrency or partitions. A change is acknowledged when handler returns nil, and retried with
 // backoff after an error or a panic. A [PermanentError] makes an attempt the last one, and a
-// [RateLimitError] pauses the replica without using an attempt.
+// [RateLimitError] pauses the replica without using an attempt. Each call gets its own copy of the
+// change, and a context with the values of ctx.
 //
 // Once ctx is done, the running handlers finish and are acknowledged, and Run returns nil; their
 // context isn't cancelled. The error, which is also logged, may be ErrChangesLost or
@@ -114,7 +116,7 @@ func (w Worker) end(err error) error {
 	}
 	if err != nil {
 		phase = WorkerFailed
-		logErrorf("the worker %s has ended: %v%s", w.Name, err, remedy)
+		logErrorf("the worker %s has ended: %s%s", w.Name, toFailure(err).text, remedy)
 	}
 	cmp.Or(w.State, new(WorkerState)).enter(phase, err)
 	return err

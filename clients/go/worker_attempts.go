@@ -60,14 +60,14 @@ func (a *attempts) run(c *call) (err error) {
 		}
 	}
 	first, change := c.batch[0], changes[0]
-	var failure error
+	var failed *failure
 	if first.isSuspected() {
-		failure, err = a.trySuspect(c, changes)
+		failed, err = a.trySuspect(c, changes)
 	} else {
-		failure = a.try(c, changes)
+		failed = a.try(c, changes)
 	}
-	if failure != nil && err == nil {
-		a.settle(first, change, failure)
+	if failed != nil && err == nil {
+		a.settle(first, change, failed)
 	}
 	return err
 }
@@ -96,7 +96,7 @@ func (a *attempts) passBarrier(c *call) (hasTurn bool, err error) {
 	return a.number == 0, nil
 }
 
-// prepare returns the change for the handler.
+// prepare returns a change that no call has had.
 func (a *attempts) prepare(e *entry) (_ Change, err error) {
 	m, change := e.message, e.change
 	if e.wasStarted || m.header("Mnc-Payload") != "" {
@@ -112,26 +112,26 @@ func (a *attempts) prepare(e *entry) (_ Change, err error) {
 		}
 	}
 	change.Attempt, e.wasStarted = e.attempts()+1, true
-	return change, err
+	return detached(change, m), err
 }
 
-// try calls the handler, and returns the error only if the call had one change.
-func (a *attempts) try(c *call, changes []Change) (err error) {
+// try calls the handler, and returns the failure only if the call had one change.
+func (a *attempts) try(c *call, changes []Change) (failed *failure) {
 	o, wasCalled := a.options, false
 	if !a.mayStart(c.batch[0]) {
 		return nil
 	}
 	if index := slices.IndexFunc(changes, func(c Change) bool { return c.Err != nil }); index >= 0 && !o.AcceptUnreadable {
-		err = fmt.Errorf("%w; AcceptUnreadable would pass it to the handler", changes[index].Err)
-	} else if index := slices.IndexFunc(c.batch, func(e *entry) bool { return e.orderErr != nil }); index >= 0 {
-		err = c.batch[index].orderErr
+		failed = toFailure(fmt.Errorf("%w; AcceptUnreadable would pass it to the handler", changes[index].Err))
+	} else if index := slices.IndexFunc(c.batch, func(e *entry) bool { return e.orderFailure != nil }); index >= 0 {
+		failed = c.batch[index].orderFailure
 	} else {
 		wasCalled = true
 		a.unlocked(func() {
-			err = callWithin(a.lasting, o.Timeout, func(ctx context.Context) error { return o.handler(ctx, changes) })
+			failed = callWithin(a.lasting, o.Timeout, func(ctx context.Context) error { return o.handler(ctx, changes) })
 		})
 	}
-	if err == nil {
+	if failed == nil {
 		a.policy.succeed(c, a.windows)
 		a.report.succeed(seqsOf(c.batch), time.Now())
 		o.State.failures.Store(0)
@@ -139,33 +139,33 @@ func (a *attempts) try(c *call, changes []Change) (err error) {
 		return nil
 	}
 	// OrderBy isn't called again, so no pause would end its error.
-	if cause := causeOf(err); cause.isRateLimit && wasCalled {
-		a.limitRate(c, cause.wait, err)
+	if failed.isRateLimit && wasCalled {
+		a.limitRate(c, failed)
 		return nil
 	}
-	if a.countFailure(c, err); len(c.batch) > 1 {
+	if a.countFailure(c, failed); len(c.batch) > 1 {
 		return nil
 	}
-	return err
+	return failed
 }
 
 // limitRate pauses the replica. The changes stay in the window, also without a pin.
-func (a *attempts) limitRate(c *call, wait time.Duration, err error) {
+func (a *attempts) limitRate(c *call, failed *failure) {
 	now := time.Now()
-	a.policy.limitRate(c, wait, now)
+	a.policy.limitRate(c, failed.wait, now)
 	until := a.policy.limitedUntil
 	a.report.limitRate(until, now)
 	if until.Sub(a.rateLimitLoggedUntil) >= logRateLimit {
 		a.rateLimitLoggedUntil = until
-		warnf("the worker %s is rate limited, and waits %.1f s: %v", a.options.Name, until.Sub(now).Seconds(), err)
+		warnf("the worker %s is rate limited, and waits %.1f s: %s", a.options.Name, until.Sub(now).Seconds(), failed.text)
 	}
 	if !a.window.isPinned { // a window's changes are checked when they are returned
 		a.endIfExpiring(c.batch[0], until.Sub(now))
 	}
 }
 
-func (a *attempts) countFailure(c *call, err error) {
-	o, first, isFinal, now := a.options, c.batch[0], causeOf(err).isPermanent, time.Now()
+func (a *attempts) countFailure(c *call, failed *failure) {
+	o, first, isFinal, now := a.options, c.batch[0], failed.isPermanent, time.Now()
 	if isFinal {
 		a.policy.failPermanently(c, now)
 	} else {
@@ -176,7 +176,7 @@ func (a *attempts) countFailure(c *call, err error) {
 		if first.retryAt.After(now) {
 			step = "retries"
 		}
-		warnf("the worker %s %s a failed batch of %d: %v", o.Name, step, len(c.batch), err)
+		warnf("the worker %s %s a failed batch of %d: %s", o.Name, step, len(c.batch), failed.text)
 		return
 	}
 	a.failedSeq = first.seq
@@ -186,9 +186,9 @@ func (a *attempts) countFailure(c *call, err error) {
 		a.report.failPermanently(a.number, first.seq, now)
 	} else {
 		o.State.failures.Add(1)
-		a.report.fail(a.number, first.seq, first.key, errorType(err), now)
+		a.report.fail(a.number, first.seq, first.key, failed.errorType, now)
 	}
-	warnf("attempt %d of the worker %s at message %d %s (%s): %v", first.attempts(), o.Name, first.seq, result, first.describe(), err)
+	warnf("attempt %d of the worker %s at message %d %s (%s): %s", first.attempts(), o.Name, first.seq, result, first.describe(), failed.text)
 }
 
 // mayStart checks again, because a barrier, a large payload or a note may have taken long.
@@ -205,8 +205,8 @@ func (a *attempts) mayStart(e *entry) bool {
 func (a *attempts) owns(e *entry) bool { return e.isHeld && a.window.isLeased(time.Now()) }
 
 // settle retries a change that has failed alone, here or on another replica, or gives up on it.
-func (a *attempts) settle(e *entry, change Change, failure error) {
-	isFinal := causeOf(failure).isPermanent
+func (a *attempts) settle(e *entry, change Change, failed *failure) {
+	isFinal := failed.isPermanent
 	isLeaving := !isFinal && a.shouldLeave(e)
 	if !e.isHeld {
 		return
@@ -220,7 +220,7 @@ func (a *attempts) settle(e *entry, change Change, failure error) {
 			unedited.Attempt = change.Attempt
 			change = unedited
 		}
-		a.giveUp(e, change, failure)
+		a.giveUp(e, change, failed)
 		return
 	}
 	a.endIfExpiring(e, delay)
@@ -266,28 +266,29 @@ func (a *attempts) rest(delay time.Duration) {
 		a.options.Name, rest.Seconds())
 }
 
-func (a *attempts) giveUp(e *entry, change Change, err error) {
+func (a *attempts) giveUp(e *entry, change Change, failed *failure) {
 	for !a.owns(e) {
 		if !e.isHeld || !a.pause(settlePoll) {
 			return
 		}
 	}
 	if onGiveUp := a.options.OnGiveUp; onGiveUp != nil {
-		a.unlocked(func() { err = <-callSafely(func() error { return onGiveUp(a.lasting, change, err) }) })
+		err := failed.err
+		a.unlocked(func() { failed = <-callSafely(func() error { return onGiveUp(a.lasting, change, err) }) })
 	}
-	if err == nil {
+	if failed == nil {
 		a.report.giveUp(a.number, e.seq)
 		e.state = entryDone
 		return
 	}
 	giveUpError := ""
 	if a.options.OnGiveUp != nil {
-		giveUpError = errorType(err)
+		giveUpError = failed.errorType
 	}
 	a.report.endWith(e.seq, giveUpError)
 	e.retryAt = time.Now().Add(a.policy.backoff(e.attempts()))
 	a.window.drain()
-	a.fail(err)
+	a.fail(failed.err)
 }
 
 // dropSkipped drops the stuck changes that the consumer no longer has, and those to be skipped.
@@ -337,8 +338,8 @@ func (a *attempts) findSuspects(state *consumerState) {
 	}
 }
 
-// trySuspect returns the handler's error as failure, and that of NATS as err.
-func (a *attempts) trySuspect(c *call, changes []Change) (failure, err error) {
+// trySuspect returns the failure of the handler, and the error of NATS.
+func (a *attempts) trySuspect(c *call, changes []Change) (failed *failure, err error) {
 	e, isPermitted := c.batch[0], true
 	if e.suspicion == suspect {
 		if isPermitted, err = a.noteSuspect(toSuspectNote(e)); err != nil {
@@ -357,15 +358,15 @@ func (a *attempts) trySuspect(c *call, changes []Change) (failure, err error) {
 		death := fmt.Errorf("the process died or froze during the last attempt at message %d (%s)", e.seq, e.describe())
 		logErrorf("the worker %s gives up: %v", a.options.Name, death)
 		a.report.fail(a.number, e.seq, e.key, "ProcessDied", time.Now())
-		a.giveUp(e, changes[0], death)
+		a.giveUp(e, changes[0], toFailure(death))
 	} else {
-		failure = a.try(c, changes)
+		failed = a.try(c, changes)
 	}
 	_, err = a.noteSuspect("")
 	if !e.isRunning() { // otherwise the lease was suspended
 		e.suspicion = unsuspected
 	}
-	return failure, err
+	return failed, err
 }
 
 // noteSuspect returns false if the user may not leave notes. A shutdown doesn't wait for an outage.

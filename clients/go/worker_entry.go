@@ -39,15 +39,15 @@ type entry struct {
 	collection        string // empty unless the worker has selected it
 	key               string // changes with the same key stay in order; a barrier, such as a drop, has none
 	orderKey          string // a second key, from OrderBy or the header Mnc-Key; empty if there is none
-	orderErr          error  // what OrderBy has returned; every attempt fails with it
 	receivedAt        time.Time
 	earlierDeliveries int  // how often the message had been delivered when it entered the window
 	maxBatch          int  // the worker's batch size, or 1 for a change that always comes alone
 	isShared          bool // whether every partition receives the message
 
 	state        entryState
-	isHeld       bool // whether the entry is still in its window
-	wasStarted   bool // whether a handler has had the change, and may have modified it
+	isHeld       bool     // whether the entry is still in its window
+	wasStarted   bool     // whether a handler has had the change, and may have modified it
+	orderFailure *failure // that of OrderBy; every attempt fails with it
 	retryAt      time.Time
 	splitSize    int // the size to which failures have cut the change's batch; 0 if they haven't
 	batchRetries int // how often the change's batch has failed without being split

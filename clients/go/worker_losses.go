@@ -177,7 +177,10 @@ func (w *lossWatch) report(problem string) error {
 	if w.options.OnLost == nil {
 		return nil
 	}
-	return <-callSafely(func() error { return w.options.OnLost(w.lasting, loss) })
+	if failed := <-callSafely(func() error { return w.options.OnLost(w.lasting, loss) }); failed != nil {
+		return failed.err
+	}
+	return nil
 }
 
 // describeGaps omits the gaps that were already reported.

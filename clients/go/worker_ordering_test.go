@@ -30,7 +30,7 @@ func TestOrderKeys(t *testing.T) {
 		e := &entry{message: m, change: decodeEvent(m, reply.Data), collection: "outbox", key: "outbox 1"}
 		o.setKey(e, it.LacksKey)
 		found := e.orderKey
-		if e.orderErr != nil {
+		if e.orderFailure != nil {
 			found = "error"
 		} else if e.key == "" {
 			found = "barrier"

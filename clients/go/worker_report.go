@@ -13,12 +13,9 @@ package mnc
 
 import (
 	"cmp"
-	"context"
-	"errors"
 	"fmt"
 	"maps"
 	"math"
-	"net"
 	"regexp"
 	"slices"
 	"strconv"
@@ -262,19 +259,4 @@ func (r *report) failing(seqs []int64, now time.Time) (words []string) {
 		return append(words, "idle=1")
 	}
 	return append(words, "idle=0")
-}
-
-// errorType names the type of an error, without the wrappers of fmt.Errorf.
-func errorType(err error) string {
-	if network := new(net.OpError); errors.As(err, &network) {
-		return "net.OpError"
-	}
-	if errors.Is(err, context.DeadlineExceeded) {
-		return "context.DeadlineExceeded"
-	}
-	name := fmt.Sprintf("%T", err)
-	if name == "*fmt.wrapError" {
-		return errorType(errors.Unwrap(err))
-	}
-	return name
 }

@@ -1,11 +1,7 @@
 package mnc
 
 import (
-	"context"
 	"encoding/json"
-	"fmt"
-	"net"
-	"net/url"
 	"testing"
 )
 
@@ -80,18 +76,6 @@ func replayReportStep(t *testing.T, r *report, step []byte) {
 		isDue := r.isDue(v, at.time())
 		if note := r.takeNote(v, at.time()); note != text || isDue != (text != v.note) {
 			t.Fatalf("the step %s has the note %q (due: %t)", step, note, isDue)
-		}
-	}
-}
-
-func TestErrorTypesLookThroughWrappers(t *testing.T) {
-	for wanted, err := range map[string]error{
-		"*json.SyntaxError":        fmt.Errorf("ann: %w", new(json.SyntaxError)),
-		"net.OpError":              &url.Error{Err: new(net.OpError)},
-		"context.DeadlineExceeded": fmt.Errorf("%w%w", errGoexit, context.DeadlineExceeded),
-	} {
-		if found := errorType(err); found != wanted {
-			t.Errorf("found %s instead of %s", found, wanted)
 		}
 	}
 }

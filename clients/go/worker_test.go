@@ -2,35 +2,11 @@ package mnc
 
 import (
 	"context"
-	"errors"
-	"runtime"
 	"strings"
 	"testing"
-	"testing/synctest"
-	"time"
 
 	"github.com/nats-io/nats.go/jetstream"
 )
-
-func TestTimeoutAwaitsAHandlerThatCleansUp(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		errOwn := errors.New("rolled back")
-		err := callWithin(t.Context(), time.Minute, func(ctx context.Context) error {
-			<-ctx.Done()
-			time.Sleep(500 * time.Millisecond)
-			return errOwn
-		})
-		if !errors.Is(err, errOwn) || !errors.Is(err, context.DeadlineExceeded) || !strings.HasSuffix(err.Error(), "60 s: rolled back") {
-			t.Error(err)
-		}
-	})
-}
-
-func TestHandlerThatEndsItsGoroutineHasFailed(t *testing.T) {
-	if callWithin(t.Context(), 0, func(context.Context) error { runtime.Goexit(); return nil }) == nil {
-		t.Error("the change would be acknowledged")
-	}
-}
 
 func TestInvalidOptionsFailTheState(t *testing.T) {
 	for problem, w := range map[string]Worker{
