@@ -2,12 +2,10 @@
 import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import { Message } from "./src/delivery.mjs";
-import { PermanentError, RateLimitError } from "./src/errors.mjs";
-import { isPermanent, requestedWaitMs } from "./src/worker/causes.mjs";
 import { Entry, inStreamOrder } from "./src/worker/entry.mjs";
 import { inherit, markSuspects, toNote } from "./src/worker/handover.mjs";
 import { Policy } from "./src/worker/policy.mjs";
-import { Report, errorType } from "./src/worker/report.mjs";
+import { Report } from "./src/worker/report.mjs";
 import { Scheduler } from "./src/worker/scheduler.mjs";
 import { Window } from "./src/worker/window.mjs";
 
@@ -177,30 +175,3 @@ for (const { name, limit_s, steps } of reports) {
   };
   for (const [step, ...values] of steps) actions[step](...values);
 }
-
-for (const [type, error] of Object.entries({
-  RangeError: new RangeError("ann"),
-  ECONNREFUSED: new TypeError("fetch failed", { cause: { code: "ECONNREFUSED" } }),
-  TimeoutError: new DOMException("ann", "TimeoutError"),
-  string: "ann",
-  undefined: undefined,
-})) {
-  assert.equal(errorType(error), type);
-}
-
-const limit = (retryAfterMs) => new RateLimitError({ retryAfterMs });
-const invalid = new PermanentError("no address");
-for (const [error, waitMs, isFinal = false] of [
-  [limit(1500), 1500],
-  [new RateLimitError("slow down", { retryAfterMs: Infinity }), Infinity],
-  ...[undefined, null, -1, NaN, "120", 5n, {}].map((it) => [limit(it), 0]),
-  [new RateLimitError(), 0],
-  [invalid, null, true],
-  [new AggregateError([limit(5), new AggregateError([limit(7), invalid])]), 7, true],
-  [new Error("converted", { cause: invalid }), null],
-  [Object.assign(new Error("of another library"), { name: "RateLimitError" }), null],
-  [undefined, null],
-]) {
-  assert.deepEqual([error, requestedWaitMs(error), isPermanent(error)], [error, waitMs, isFinal]);
-}
-assert.equal(new RateLimitError({ cause: invalid }).cause, invalid);

@@ -9,8 +9,10 @@ import { StreamState } from "./src/delivery.mjs";
 import { classify } from "./src/outage.mjs";
 import { formatPosition, parsePosition } from "./src/position.mjs";
 import { publicationIn } from "./src/publication.mjs";
+import { Calls } from "./src/worker/calls.mjs";
 import { Entry } from "./src/worker/entry.mjs";
 import { Ordering } from "./src/worker/ordering.mjs";
+import "./test-calls.mjs";
 import "./test-inbox.mjs";
 import "./test-workers.mjs";
 
@@ -59,8 +61,8 @@ for (const it of vectors.orders) {
   const message = toMessage({ ...it, stored_s: 0 });
   const entry = new Entry(message, decodeEvent(message, message.data), "outbox", 0, 1);
   const orderBy = it.has_order_by ? (change) => change.document.order : undefined;
-  new Ordering({ orderBy }).setKey(entry, it.lacks_key);
-  const outcome = entry.orderError ? "error" : entry.key ? entry.orderKey : "barrier";
+  new Ordering({ orderBy }, new Calls({ orderBy })).setKey(entry, it.lacks_key);
+  const outcome = entry.orderFailure ? "error" : entry.key ? entry.orderKey : "barrier";
   assert.deepEqual({ ...it, outcome }, it);
 }
 

@@ -225,8 +225,10 @@ function identityOf(message, body, document) {
   const idText = idHeader === null ? undefined : decodeURIComponent(idHeader);
   const key = headers?.get("Mnc-Id") || keyOf(message, operationOf(message, body), typedId, idText);
   const plainId = isOpaque(message) ? undefined : document?._id;
-  const id = hasKnownId(key) ? toId(key) : [typedId, plainId, idText].find(isDefined);
-  return { key, id };
+  if (hasKnownId(key)) return { key, id: toId(key) };
+  const id = [typedId, plainId, idText].find(isDefined);
+  // A handler may edit its document, and a compound id with it.
+  return { key, id: id === document?._id ? structuredClone(id) : id };
 }
 
 /**

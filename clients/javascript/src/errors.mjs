@@ -1,7 +1,5 @@
 // The errors that callers handle or throw, the errors of requests to JetStream, and warnings.
 
-import { inspect } from "node:util";
-
 /** Messages after the position may be gone: expired, purged, or lost with the stream. */
 export class ChangesLostError extends Error {
   name = "ChangesLostError";
@@ -63,6 +61,18 @@ export class PermanentError extends Error {
   name = "PermanentError";
 }
 
+// A library of the application may throw these two errors from its own copy of this package.
+for (const [name, type] of Object.entries({ RateLimitError, PermanentError })) {
+  const brand = Symbol.for(`mnc-client.${name}`);
+  Object.defineProperty(type.prototype, brand, { value: true });
+  Object.defineProperty(type, Symbol.hasInstance, {
+    value(/** @type {any} */ error) {
+      if (this === type) return error?.[brand] === true;
+      return Function.prototype[Symbol.hasInstance].call(this, error); // a subclass
+    },
+  });
+}
+
 /** NATS is unavailable, or a reply was lost. Never reaches the caller: the request is retried. */
 export class UnavailableError extends Error {}
 
@@ -97,9 +107,6 @@ export const isNotFound = (error) => error instanceof ApiError && error.status =
  * @param {number} code
  */
 export const hasCode = (error, code) => error instanceof ApiError && error.code === code;
-
-/** @param {unknown} error */
-export const describeError = (error) => (error instanceof Error && error.stack) || inspect(error);
 
 /** @param {string} text */
 export const warn = (text) => process.emitWarning(text, "MncWarning");

@@ -23,6 +23,7 @@ _RECENT_S: Final = 90.0
 _WORD: Final = re.compile(r"(?<!\S)(\w{1,20})=([\w.:+-]{1,40})(?!\S)", re.ASCII)
 _NETWORK_ERROR: Final = re.compile(
     r"(?i:connect)|^E(CONN|HOST|NET|NOTFOUND|AI_|PIPE|TIMEDOUT)|net\.OpError|gaierror|URLError"
+    r"|^UND_ERR_SOCKET$|(^|_)CERT(_|$)"
 )
 
 

@@ -29,6 +29,8 @@ _CASES = {
     "all calls fail": ([_noted("11=E all_fail=1"), _noted()], _OUTAGE),
     "Python can't connect": ([_noted("11=ConnectionRefusedError")], _OUTAGE),
     "Node can't connect": ([_noted("11=ECONNREFUSED")], _OUTAGE),
+    "fetch loses its connection": ([_noted("11=UND_ERR_SOCKET")], _OUTAGE),
+    "Node rejects a certificate": ([_noted("11=CERT_HAS_EXPIRED")], _OUTAGE),
     "Go can't connect": ([_noted("11=net.OpError")], _OUTAGE),
     "the command is repeated": ([_noted("10=E")], _UNKNOWN),
     "another replica has taken over": ([_noted(pin="q")], _UNTRIED),

@@ -3,19 +3,18 @@
 import { setTimeout as sleep } from "node:timers/promises";
 import { asOutboxMessage, decode, noDocument } from "../decoding.mjs";
 import { toMs } from "../delivery.mjs";
-import { describeError, warn, workLost } from "../errors.mjs";
+import { warn, workLost } from "../errors.mjs";
 import { passBarrier } from "./barrier.mjs";
-import { callHandler, thrownBy } from "./calls.mjs";
-import { isPermanent, requestedWaitMs } from "./causes.mjs";
+import { toFailure } from "./causes.mjs";
+import { copyMessage } from "./copies.mjs";
 import { SUSPECT_NOTE, markSuspects, toSuspectNote } from "./handover.mjs";
-import { errorType } from "./report.mjs";
 import { readSkips } from "./skips.mjs";
 import { Standbys } from "./standbys.mjs";
 import { now, unless } from "./waiting.mjs";
 
 /** @import { DeliveredChange } from "../change.mjs" */
 /** @import { Api } from "../session.mjs" */
-/** @import { Thrown } from "./calls.mjs" */
+/** @import { Failure } from "./causes.mjs" */
 /** @import { ConsumerState } from "./consumer.mjs" */
 /** @import { Entry } from "./entry.mjs" */
 /** @import { Call } from "./policy.mjs" */
@@ -75,8 +74,8 @@ export class Attempts {
       if (call.isAtBarrier && !(await this.#passBarrier(call))) return;
       const changes = await this.#prepare(call.batch);
       const attempt = entry.suspicion ? this.#trySuspect(call, changes) : this.#try(call, changes);
-      const thrown = await attempt;
-      if (thrown) await this.#settle(entry, thrown);
+      const failure = await attempt;
+      if (failure) await this.#settle(entry, failure);
     } catch (error) {
       this.#window.drain();
       throw error;
@@ -106,7 +105,7 @@ export class Attempts {
   }
 
   /**
-   * Return the changes for the handler.
+   * Return changes that no call has had, and that the worker doesn't read again.
    *
    * @param {Entry[]} batch
    */
@@ -116,10 +115,10 @@ export class Attempts {
     const changes = [];
     for (const entry of batch) {
       let { change, message } = entry;
-      if (entry.wasStarted || message.headers?.has("Mnc-Payload")) {
+      if (!change || message.headers?.has("Mnc-Payload")) {
         change = await decode(group.connection, message, { signal, apiPrefix });
       }
-      entry.wasStarted = true;
+      entry.change = null;
       const isBareUpdate = change.action === "none" && change.key;
       if (change.action === "unreadable" && !acceptUnreadable) {
         change = asOutboxMessage(change);
@@ -127,28 +126,30 @@ export class Attempts {
         Object.assign(change, { action: "unreadable", error: noDocument(message) });
       }
       change.attempt = entry.attempts + 1;
+      change.message = copyMessage(message);
       changes.push(change);
     }
     return changes;
   }
 
   /**
-   * Call the handler, and return the error only if the call had one change.
+   * Call the handler, and return the failure only if the call had one change.
    *
    * @param {Call} call
    * @param {DeliveredChange[]} changes
-   * @returns {Promise<Thrown | null>}
+   * @returns {Promise<Failure | null>}
    */
   async #try(call, changes) {
-    const { acceptUnreadable, batchSize } = this.#options;
+    const { acceptUnreadable } = this.#options;
     const [replica, { batch }] = [this.#replica, call];
     const [first] = batch;
     const unreadable = !acceptUnreadable && changes.find((it) => it.action === "unreadable");
-    const argument = batchSize ? changes : changes[0];
     if (!this.#mayStart(first)) return null; // nothing may be awaited before the handler's call
-    const unordered = batch.find((it) => it.orderError)?.orderError;
-    const thrown = unreadable || unordered || (await callHandler(this.#options, argument));
-    if (!thrown) {
+    const unordered = batch.find((entry) => entry.orderFailure)?.orderFailure;
+    const failure = unreadable
+      ? toFailure(unreadable.error)
+      : (unordered ?? (await replica.calls.handler(changes)));
+    if (!failure) {
       const windows = replica.partitions.map((it) => it.window);
       this.#policy.succeed(call, windows);
       replica.report.succeed(batch.map((it) => it.seq), now());
@@ -157,14 +158,13 @@ export class Attempts {
       return null;
     }
     // `orderBy` isn't called again, so no pause would end its error.
-    const waitMs = thrown === unordered ? null : requestedWaitMs(thrown.error);
-    if (waitMs !== null) {
-      this.#limitRate(call, waitMs, thrown);
+    if (failure.waitMs !== null && failure !== unordered) {
+      this.#limitRate(call, failure.waitMs, failure.summary);
       return null;
     }
     const hint = unreadable ? "; `acceptUnreadable` would pass it to the handler" : "";
-    this.#countFailure(call, thrown, hint);
-    return batch.length > 1 ? null : thrown;
+    this.#countFailure(call, failure, hint);
+    return batch.length > 1 ? null : failure;
   }
 
   /**
@@ -186,17 +186,16 @@ export class Attempts {
    *
    * @param {Call} call
    * @param {number} waitMs
-   * @param {Thrown} thrown
+   * @param {string} summary
    */
-  #limitRate(call, waitMs, { error }) {
+  #limitRate(call, waitMs, summary) {
     const [replica, nowMs] = [this.#replica, now()];
     this.#policy.limitRate(call, waitMs, nowMs);
     const untilMs = this.#policy.limitedUntilMs;
     replica.report.limitRate(untilMs, nowMs);
     if (untilMs >= replica.rateLimitLoggedUntilMs + LOG_RATE_LIMIT_MS) {
       replica.rateLimitLoggedUntilMs = untilMs;
-      const [pauseS, [summary]] = [(untilMs - nowMs) / 1000, describeError(error).split("\n")];
-      const { name } = this.#options;
+      const [{ name }, pauseS] = [this.#options, (untilMs - nowMs) / 1000];
       warn(`the worker ${name} is rate limited, and waits ${pauseS.toFixed(1)} s: ${summary}`);
     }
     // A window's changes are checked when they are returned.
@@ -205,18 +204,17 @@ export class Attempts {
 
   /**
    * @param {Call} call
-   * @param {Thrown} thrown
+   * @param {Failure} failure
    * @param {string} hint
    */
-  #countFailure(call, { error }, hint) {
+  #countFailure(call, failure, hint) {
     const [replica, { name }, { batch }] = [this.#replica, this.#options, call];
-    const [first, isFinal, nowMs] = [batch[0], isPermanent(error), now()];
+    const [first, isFinal, nowMs] = [batch[0], failure.isPermanent, now()];
     if (isFinal) this.#policy.failPermanently(call, nowMs);
     else this.#policy.fail(call, nowMs);
-    const problem = describeError(error);
     if (batch.length > 1) {
       const step = first.retryAtMs > nowMs ? "retries" : "splits";
-      warn(`the worker ${name} ${step} a failed batch of ${batch.length}: ${problem.split("\n")[0]}`);
+      warn(`the worker ${name} ${step} a failed batch of ${batch.length}: ${failure.summary}`);
       return;
     }
     this.#failedSeq = first.seq;
@@ -224,11 +222,11 @@ export class Attempts {
       replica.report.failPermanently(this.#number, first.seq, nowMs);
     } else {
       replica.state.failures++;
-      replica.report.fail(this.#number, first.seq, first.key, errorType(error), nowMs);
+      replica.report.fail(this.#number, first.seq, first.key, failure.type, nowMs);
     }
     warn(
       `attempt ${first.attempts} of the worker ${name} at message ${first.seq} ` +
-        `failed${isFinal ? " permanently" : hint} (${first.describe()}): ${problem}`,
+        `failed${isFinal ? " permanently" : hint} (${first.describe()}): ${failure.text}`,
     );
   }
 
@@ -236,10 +234,10 @@ export class Attempts {
    * Retry a change that has failed alone, here or on another replica, or give up on it.
    *
    * @param {Entry} entry
-   * @param {Thrown} thrown
+   * @param {Failure} failure
    */
-  async #settle(entry, thrown) {
-    const [window, isFinal] = [this.#window, isPermanent(thrown.error)];
+  async #settle(entry, failure) {
+    const [window, isFinal] = [this.#window, failure.isPermanent];
     const isLeaving = !isFinal && !!(await unless(this.#replica.stopping, this.#shouldLeave(entry)));
     if (!window.holds(entry)) return;
     const delayMs = Math.max(entry.retryAtMs - now(), 0);
@@ -247,7 +245,7 @@ export class Attempts {
     if (isFinal || this.#policy.givesUp(entry, { isLeaving })) {
       const [change] = await this.#prepare([entry]); // without the handler's edits
       change.attempt = entry.attempts;
-      return this.#giveUp(entry, change, thrown);
+      return this.#giveUp(entry, change, failure);
     }
     this.#endIfExpiring(entry, delayMs);
     if (!window.isPinned) window.drain(); // any replica may make the next attempt
@@ -301,7 +299,7 @@ export class Attempts {
   /**
    * @param {Entry} entry
    * @param {DeliveredChange} change
-   * @param {Thrown} fatal
+   * @param {Failure} fatal
    */
   async #giveUp(entry, change, fatal) {
     const window = this.#window;
@@ -310,12 +308,12 @@ export class Attempts {
       await sleep(POLL_MS);
     }
     const { onGiveUp } = this.#options;
-    const thrown = onGiveUp ? await thrownBy(() => onGiveUp(change, fatal.error)) : fatal;
-    if (thrown) {
+    const failure = onGiveUp ? await this.#replica.calls.onGiveUp(change, fatal.error) : fatal;
+    if (failure) {
       entry.retryAtMs = now() + this.#policy.backoffMs(entry.attempts);
       window.drain();
-      this.#replica.report.endWith(entry.seq, onGiveUp ? errorType(thrown.error) : "");
-      this.#replica.fail(thrown.error);
+      this.#replica.report.endWith(entry.seq, onGiveUp ? failure.type : "");
+      this.#replica.fail(failure.error);
     } else {
       this.#replica.report.giveUp(this.#number, entry.seq);
       entry.state = "done";
@@ -392,19 +390,19 @@ export class Attempts {
       const isOver = entry.attempts >= maxAttempts && !this.#window.isPinned;
       if (isOver && onGiveUp) entry.suspicion = "culprit";
     }
-    let thrown = null;
+    let failure = null;
     if (entry.suspicion === "culprit") {
       const problem = `the process died or froze during the last attempt at message ${entry.seq}`;
       const error = new Error(`${problem} (${entry.describe()})`);
       warn(`the worker ${name} gives up: ${error.message}`);
       this.#replica.report.fail(this.#number, entry.seq, entry.key, "ProcessDied", now());
-      await this.#giveUp(entry, changes[0], { error });
+      await this.#giveUp(entry, changes[0], toFailure(error));
     } else {
-      thrown = await this.#try(call, changes);
+      failure = await this.#try(call, changes);
     }
     await this.#note("");
     if (entry.state !== "running") entry.suspicion = ""; // otherwise the lease was suspended
-    return thrown;
+    return failure;
   }
 
   /**

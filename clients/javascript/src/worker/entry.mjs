@@ -2,6 +2,7 @@
 
 /** @import { DeliveredChange } from "../change.mjs" */
 /** @import { Message } from "../delivery.mjs" */
+/** @import { Failure } from "./causes.mjs" */
 
 /**
  * Whether a change is untried, has failed and may be part of a batch, or must be retried alone.
@@ -14,11 +15,11 @@ export class Entry {
   /** A second key, from `orderBy` or the header `Mnc-Key`; empty if there is none. */
   orderKey = "";
   /**
-   * What `orderBy` has thrown. Every attempt fails with it.
+   * The failure of `orderBy`. Every attempt fails with it.
    *
-   * @type {{error: unknown} | null}
+   * @type {Failure | null}
    */
-  orderError = null;
+  orderFailure = null;
   /** Whether every partition receives the message. */
   isShared = false;
   /**
@@ -27,8 +28,6 @@ export class Entry {
    * @type {"waiting" | "running" | "failed" | "done"}
    */
   state = "waiting";
-  /** Whether `change` was passed to the handler, which may have modified it. */
-  wasStarted = false;
   retryAtMs = 0;
   /** The size to which failures have cut the change's batch; 0 if they haven't. */
   splitSize = 0;
@@ -61,7 +60,10 @@ export class Entry {
     /** The latest delivery of the message to this replica. */
     this.message = message;
     this.seq = message.seq;
+    /** @type {DeliveredChange | null} Until the first call takes it. */
     this.change = change;
+    this.operation = change.operation;
+    this.documentKey = change.key;
     this.collection = collection;
     /** Changes with the same key stay in order. A *barrier*, such as a drop, has none. */
     this.key = change.key ? `${collection} ${change.key}` : "";
@@ -115,8 +117,8 @@ export class Entry {
   }
 
   describe() {
-    const document = this.change.key ? `, document ${this.change.key}` : "";
-    return `${this.change.operation || "change"} in ${this.collection}${document}`;
+    const document = this.documentKey ? `, document ${this.documentKey}` : "";
+    return `${this.operation || "change"} in ${this.collection}${document}`;
   }
 }
 

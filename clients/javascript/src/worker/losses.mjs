@@ -109,14 +109,15 @@ export class LossWatch {
 
   /** @param {string} problem */
   async #report(problem) {
-    const { group, options, state } = this.#replica;
+    const { calls, group, state } = this.#replica;
     const loss = workLost(`the worker ${group.name} may have missed changes: ${problem}`);
     state.losses++;
     if (now() >= this.#loggedAtMs + LOG_EVERY_MS) {
       this.#loggedAtMs = now();
       warn(String(loss));
     }
-    await options.onLost?.(loss);
+    const failure = await calls.onLost(loss);
+    if (failure) throw failure.error;
   }
 
   /**

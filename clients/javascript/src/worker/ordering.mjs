@@ -2,7 +2,10 @@
 
 import { asOutboxMessage } from "../decoding.mjs";
 import { warn } from "../errors.mjs";
+import { copyChange } from "./copies.mjs";
 
+/** @import { DeliveredChange } from "../change.mjs" */
+/** @import { Calls } from "./calls.mjs" */
 /** @import { Entry } from "./entry.mjs" */
 /** @import { Options } from "./options.mjs" */
 
@@ -15,10 +18,15 @@ export class Ordering {
   /** @type {Map<string, string>} The key field of each collection's latest change, if it had one. */
   #fields = new Map();
   #options;
+  #calls;
 
-  /** @param {Options} options */
-  constructor(options) {
+  /**
+   * @param {Options} options
+   * @param {Calls} calls
+   */
+  constructor(options, calls) {
     this.#options = options;
+    this.#calls = calls;
   }
 
   /**
@@ -58,19 +66,16 @@ export class Ordering {
 
   /** @param {Entry} entry */
   #call(entry) {
-    const { orderBy, acceptUnreadable } = this.#options;
-    let { change } = entry;
+    const { acceptUnreadable } = this.#options;
+    let change = /** @type {DeliveredChange} */ (entry.change);
     if (change.action === "unreadable" && !acceptUnreadable) change = asOutboxMessage(change);
-    try {
-      const key = orderBy?.(change) ?? "";
-      const value = /** @type {any} */ (key).toJSON?.() ?? key; // an ObjectId equals its text
-      const text = typeof value === "object" ? JSON.stringify(value) : String(value);
-      entry.orderKey = text && `$${text}`;
-    } catch (error) {
-      entry.orderError = { error };
+    const hasDocument = change.action === "upsert" || change.operation === "insert";
+    const key = this.#calls.orderBy(copyChange(change, entry.message));
+    if (typeof key !== "string") {
+      entry.orderFailure = key;
       return;
     }
-    const hasDocument = change.action === "upsert" || change.operation === "insert";
+    entry.orderKey = key && `$${key}`;
     if (entry.orderKey) this.#hasFoundKey = true;
     else if (hasDocument) this.#countKeyless();
   }

@@ -2,6 +2,7 @@
 
 import { setMaxListeners } from "node:events";
 import { setImmediate as immediate } from "node:timers/promises";
+import { Calls } from "./calls.mjs";
 import { Group } from "./group.mjs";
 import { LossWatch } from "./losses.mjs";
 import { Ordering } from "./ordering.mjs";
@@ -16,7 +17,6 @@ import { after, now, unless } from "./waiting.mjs";
 
 /** @import { NatsConnection } from "../session.mjs" */
 /** @import { Attempts } from "./attempts.mjs" */
-/** @import { Thrown } from "./calls.mjs" */
 /** @import { Options } from "./options.mjs" */
 /** @import { WorkerState } from "./state.mjs" */
 /** @import { Window } from "./window.mjs" */
@@ -42,7 +42,7 @@ export class Replica {
   rateLimitLoggedUntilMs = -Infinity;
   /** @type {Set<Promise<unknown>>} */
   #tasks = new Set();
-  /** @type {Thrown | undefined} */
+  /** @type {{error: unknown} | undefined} A box, because a function may throw `undefined`. */
   #thrown;
   #isScheduled = false;
   /** @type {NodeJS.Timeout | undefined} */
@@ -62,7 +62,8 @@ export class Replica {
     this.state = state;
     this.group = new Group(connection, stream, options, this.stopping);
     this.policy = new Policy(options.retryDelayMs, options.maxAttempts);
-    this.ordering = new Ordering(options);
+    this.calls = new Calls(options);
+    this.ordering = new Ordering(options, this.calls);
     setMaxListeners(0, this.stopping); // each partition and each call may listen
   }
 

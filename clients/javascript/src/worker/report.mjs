@@ -291,15 +291,3 @@ export class Report {
     return [...words, `idle=${Number(isIdle)}`];
   }
 }
-
-/**
- * Name the type of a thrown value. Node's network errors are plain Errors with a code.
- *
- * @param {any} error
- */
-export function errorType(error) {
-  if (!(error instanceof Error)) return typeof error;
-  const { code, cause } = /** @type {any} */ (error);
-  const system = [code, cause?.code].find((it) => typeof it === "string" && /^E[A-Z_]+$/.test(it));
-  return String(system ?? (error instanceof DOMException ? error.name : error.constructor.name));
-}

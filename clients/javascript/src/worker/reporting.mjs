@@ -84,6 +84,6 @@ function toView({ partitions, report }, number, state) {
     ownPin: window.pin,
     held: window.mode === "complete" ? window.entries : null,
     slow: slow ? [slow.batch[0].seq, slow.batch.length] : null,
-    barrier: window.list().find((it) => !it.key)?.change.operation ?? "",
+    barrier: window.list().find((it) => !it.key)?.operation ?? "",
   };
 }

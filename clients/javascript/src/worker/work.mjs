@@ -3,8 +3,9 @@
 // This folder is a port of the Python client's worker. docs/worker-design.md has the theory.
 
 import { setImmediate as nextTurn } from "node:timers/promises";
-import { describeError, warn } from "../errors.mjs";
+import { warn } from "../errors.mjs";
 import { checkStreamName } from "../names.mjs";
+import { toFailure } from "./causes.mjs";
 import { Options } from "./options.mjs";
 import { Replica } from "./replica.mjs";
 import { WorkerState } from "./state.mjs";
@@ -45,7 +46,7 @@ import { WorkerState } from "./state.mjs";
  * `collection` is a name, a glob or a list of them. Each document's changes are handled in order. A
  * change is acknowledged when the handler's promise resolves, and retried with backoff if it rejects.
  * PermanentError makes an attempt the last one, and RateLimitError pauses the replica without using
- * an attempt.
+ * an attempt. Each call owns its argument, and starts in the asynchronous context of `work`'s caller.
  *
  * Throws ChangesLostError and PermissionDeniedError, and other errors for bad options, a name that is
  * taken, a server that is too old or a missing stream. Waits while NATS is unavailable.
@@ -80,7 +81,7 @@ export async function work(connection, stream, collection, name, handler, option
   } catch (error) {
     state.phase = "failed";
     state.error = error;
-    warn(`the worker ${name} has ended: ${describeError(error)}`);
+    warn(`the worker ${name} has ended: ${toFailure(error).text}`);
     await nextTurn(); // Node prints warnings later, and the error may end the process
     throw error;
   }

@@ -1,5 +1,10 @@
 /** Has a getter for each of the DETAILS. The decoder assigns the other fields. */
 export class Change {
+    /**
+     * @param {any} change
+     * @returns {Record<string, any>}
+     */
+    static shallowCopy(change: any): Record<string, any>;
     /** @param {Content} content */
     constructor(content: Content);
     /**

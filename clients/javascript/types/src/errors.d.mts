@@ -69,5 +69,4 @@ export class ApiError extends Error {
 }
 export function isNotFound(error: unknown): boolean;
 export function hasCode(error: unknown, code: number): boolean;
-export function describeError(error: unknown): string;
 export function warn(text: string): void;

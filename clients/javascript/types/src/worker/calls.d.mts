@@ -1,24 +1,34 @@
+/** @import { DeliveredChange } from "../change.mjs" */
+/** @import { ChangesLostError } from "../errors.mjs" */
+/** @import { Failure } from "./causes.mjs" */
 /** @import { Options } from "./options.mjs" */
-/** @typedef {{error: unknown}} Thrown A box, because a function may throw `undefined`. */
-/**
- * Return what a function throws, or null.
- *
- * @param {() => unknown} action
- * @returns {Promise<Thrown | null>}
- */
-export function thrownBy(action: () => unknown): Promise<Thrown | null>;
-/**
- * Return what the handler throws, or a TimeoutError. A handler that ignores its signal continues.
- *
- * @param {Options} options
- * @param {unknown} argument
- * @returns {Promise<Thrown | null>}
- */
-export function callHandler({ handler, passesSignal, timeoutMs }: Options, argument: unknown): Promise<Thrown | null>;
-/**
- * A box, because a function may throw `undefined`.
- */
-export type Thrown = {
-    error: unknown;
-};
+/** The user's functions. Create the object while `work`'s caller is running. */
+export class Calls {
+    /** @param {Options} options */
+    constructor(options: Options);
+    /**
+     * Return null after a success. A handler that ignores its signal continues after its timeout.
+     *
+     * @param {DeliveredChange[]} changes
+     */
+    handler(changes: DeliveredChange[]): Promise<Failure | null>;
+    /**
+     * Return the order key as text, which is empty if there is none.
+     *
+     * @param {DeliveredChange} change
+     * @returns {string | Failure}
+     */
+    orderBy(change: DeliveredChange): string | Failure;
+    /**
+     * @param {DeliveredChange} change
+     * @param {unknown} error
+     */
+    onGiveUp(change: DeliveredChange, error: unknown): Promise<Failure | null>;
+    /** @param {ChangesLostError} loss */
+    onLost(loss: ChangesLostError): Promise<Failure | null>;
+    #private;
+}
+import type { DeliveredChange } from "../change.mjs";
+import type { Failure } from "./causes.mjs";
+import type { ChangesLostError } from "../errors.mjs";
 import type { Options } from "./options.mjs";

@@ -1,5 +1,6 @@
 /** @import { DeliveredChange } from "../change.mjs" */
 /** @import { Message } from "../delivery.mjs" */
+/** @import { Failure } from "./causes.mjs" */
 /**
  * Whether a change is untried, has failed and may be part of a batch, or must be retried alone.
  *
@@ -18,13 +19,11 @@ export class Entry {
     /** A second key, from `orderBy` or the header `Mnc-Key`; empty if there is none. */
     orderKey: string;
     /**
-     * What `orderBy` has thrown. Every attempt fails with it.
+     * The failure of `orderBy`. Every attempt fails with it.
      *
-     * @type {{error: unknown} | null}
+     * @type {Failure | null}
      */
-    orderError: {
-        error: unknown;
-    } | null;
+    orderFailure: Failure | null;
     /** Whether every partition receives the message. */
     isShared: boolean;
     /**
@@ -33,8 +32,6 @@ export class Entry {
      * @type {"waiting" | "running" | "failed" | "done"}
      */
     state: "waiting" | "running" | "failed" | "done";
-    /** Whether `change` was passed to the handler, which may have modified it. */
-    wasStarted: boolean;
     retryAtMs: number;
     /** The size to which failures have cut the change's batch; 0 if they haven't. */
     splitSize: number;
@@ -58,7 +55,10 @@ export class Entry {
     /** The latest delivery of the message to this replica. */
     message: Message;
     seq: number;
-    change: DeliveredChange;
+    /** @type {DeliveredChange | null} Until the first call takes it. */
+    change: DeliveredChange | null;
+    operation: string;
+    documentKey: string;
     collection: string;
     /** Changes with the same key stay in order. A *barrier*, such as a drop, has none. */
     key: string;
@@ -92,5 +92,6 @@ export function inStreamOrder(entries: Iterable<Entry>): Entry[];
  * Whether a change is untried, has failed and may be part of a batch, or must be retried alone.
  */
 export type Role = "new" | "part" | "retry";
+import type { Failure } from "./causes.mjs";
 import type { Message } from "../delivery.mjs";
 import type { DeliveredChange } from "../change.mjs";

@@ -1,7 +1,10 @@
 /** The order of one replica. */
 export class Ordering {
-    /** @param {Options} options */
-    constructor(options: Options);
+    /**
+     * @param {Options} options
+     * @param {Calls} calls
+     */
+    constructor(options: Options, calls: Calls);
     /**
      * Order a document's change. If its key is unknown, only a barrier is safe.
      *
@@ -13,3 +16,4 @@ export class Ordering {
 }
 import type { Entry } from "./entry.mjs";
 import type { Options } from "./options.mjs";
+import type { Calls } from "./calls.mjs";

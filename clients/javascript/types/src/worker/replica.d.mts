@@ -24,6 +24,7 @@ export class Replica {
     state: WorkerState;
     group: Group;
     policy: Policy;
+    calls: Calls;
     ordering: Ordering;
     /** @param {AbortSignal} [signal] */
     run(signal?: AbortSignal): Promise<void>;
@@ -60,5 +61,6 @@ import type { Options } from "./options.mjs";
 import type { WorkerState } from "./state.mjs";
 import { Group } from "./group.mjs";
 import { Policy } from "./policy.mjs";
+import { Calls } from "./calls.mjs";
 import { Ordering } from "./ordering.mjs";
 import type { NatsConnection } from "../session.mjs";

@@ -1,9 +1,3 @@
-/**
- * Name the type of a thrown value. Node's network errors are plain Errors with a code.
- *
- * @param {any} error
- */
-export function errorType(error: any): string;
 export const REPORT_NOTE: "mnc.report";
 /** What one replica knows about the calls of all its partitions. */
 export class Report {

@@ -35,7 +35,7 @@ export function work<Document = Record<string, any>>(connection: NatsConnection,
  * `collection` is a name, a glob or a list of them. Each document's changes are handled in order. A
  * change is acknowledged when the handler's promise resolves, and retried with backoff if it rejects.
  * PermanentError makes an attempt the last one, and RateLimitError pauses the replica without using
- * an attempt.
+ * an attempt. Each call owns its argument, and starts in the asynchronous context of `work`'s caller.
  *
  * Throws ChangesLostError and PermissionDeniedError, and other errors for bad options, a name that is
  * taken, a server that is too old or a missing stream. Waits while NATS is unavailable.
