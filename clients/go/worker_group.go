@@ -3,6 +3,7 @@
 // The first consumer has the worker's name, and its configuration fixes the start and the partitions
 // for all replicas. A worker with partitions always starts after the last event that was published
 // with other partitions. Once such an event lies after its start, it may miss changes, and has to end.
+// A worker without partitions ends if an event since its creation was outside of its subject filter.
 
 package mnc
 
@@ -108,22 +109,39 @@ func (g *group) publication() *publication {
 	return g.description.Load().publications[g.options.selection.text]
 }
 
-// admits returns false if an event, or one between the start and it, has other partitions.
+// admits returns false if an event, or one since the start, has other partitions or subjects.
 func (g *group) admits(event *message) bool {
-	if text := event.header("Mnc-Other-Partitions"); text != "" && g.partitions.count > 1 {
-		if othersSeq, _ := strconv.ParseUint(text, 10, 64); othersSeq >= g.startSeq {
-			return false
-		}
+	if g.partitions.count > 1 {
+		return seqIn(event, "Mnc-Other-Partitions") < g.startSeq && g.partitions.fit(event)
 	}
-	return g.partitions.fit(event)
+	if othersSeq := seqIn(event, "Mnc-Other-Subjects"); int64(othersSeq) <= g.floorSeq || othersSeq < g.startSeq {
+		return true
+	}
+	// `mnc workers repartition` can't read again what a stream removes after its delivery.
+	return g.partitions.pattern == g.allEvents() || !g.stream().keepsReadMessages()
+}
+
+// seqIn returns the sequence number in an event's header, or 0.
+func seqIn(event *message, header string) (seq uint64) {
+	if text := event.header(header); text != "" {
+		seq, _ = strconv.ParseUint(text, 10, 64)
+	}
+	return seq
 }
 
 // lacksKey says whether an event could be overtaken, because it has another order key or none.
 func (g *group) lacksKey(event *message) bool {
 	return g.options.Concurrency > 1 && slices.ContainsFunc(g.description.Load().keyed, func(p *publication) bool {
 		field := cmp.Or(p.partitions.field, g.lostKey(p))
-		return field != "" && field != event.header("Mnc-Key-Field") && covers(p.subject, event.Subject())
+		isOther := field != "" && field != event.header("Mnc-Key-Field")
+		return isOther && (covers(p.subject, event.Subject()) || g.isFormer(event.Subject()))
 	})
+}
+
+// isFormer says whether a subject predates the present ones, and so may be of any of the collections.
+func (g *group) isFormer(subject string) bool {
+	filters := strings.Fields(strings.Replace(g.partitions.pattern, "{partition}", "*", 1))
+	return !slices.ContainsFunc(filters, func(filter string) bool { return covers(filter, subject) })
 }
 
 // lostKey returns the field by which this worker ordered, if the subject no longer has any.
@@ -575,12 +593,8 @@ func (g *group) warnOfLostKey(known *publication) {
 }
 
 func (g *group) subjectsChanged() error {
-	command := "remove"
-	if g.options.selection.isSingle {
-		command = "repartition"
-	}
 	return workLost("NATS_SUBJECT has changed, so the worker " + g.options.Name +
-		" misses changes until you run `mnc workers " + command + "` and start it again")
+		" misses changes until you run `mnc workers repartition` and start it again")
 }
 
 func headersFrom(seq uint64) jetstream.ConsumerConfig {

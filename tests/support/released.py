@@ -13,6 +13,9 @@ from tests.support.soak import variants
 LAST_RELEASE = "51bd4520"
 """The commit that runs beside this one, and to which users can roll back."""
 
+VERSION_0_5 = "51bd4520"
+"""The release 0.5.0. Its history of partitions has no exact filters."""
+
 VERSION_0_4 = "a3314f16"
 """The release 0.4.0. Its markers have no history of partitions, and its workers read none."""
 

@@ -12,16 +12,19 @@ from itertools import count
 from zlib import crc32
 
 import pytest
-from tests.conformance.services import TIMEOUT_S, serve, start_stream
+from tests.conformance.services import TIMEOUT_S, serve, start_stream, worker_permissions
+from tests.conformance.streams import LinkedStream
 from tests.support.cluster import Cluster
 from tests.support.forked import PipedProcess
-from tests.support.released import VERSION_0_4, released_checkout, released_version
+from tests.support.released import VERSION_0_4, VERSION_0_5, released_checkout, released_version
 from tests.support.soak import variants
+from tests.support.subject_shapes import SHAPES, positions_in, with_partitions
 from tests.support.waiting import wait_until
 
 __all__ = ["serve", "start_stream"]
 
 _OUTBOX = {"MONGO_WATCH_OPERATIONS": "insert", "NATS_PAYLOAD": "field:body"}
+_WITHOUT_DELETES = {"MONGO_WATCH_OPERATIONS": "insert,replace"}
 _BY_FIELD = ("2:key", "4:key", "3:key", "2:customer", "4:customer")
 _BY_ID = ("2", "4", "3", "")
 _KEYS = 12
@@ -109,10 +112,10 @@ def _repartition(deployment, service):
     return result.stderr + result.stdout
 
 
-def _repartition_all(deployment, services):
+def _run_for_all(deployment, services, *words):
     """Run the commands side by side, because each one mostly waits."""
     with ExitStack() as cleanup:
-        start = partial(PipedProcess, "workers", "repartition", "--yes", env=deployment.settings)
+        start = partial(PipedProcess, "workers", *words, "--yes", env=deployment.settings)
         for command in [cleanup.enter_context(closing(start(it.name))) for it in services]:
             assert command.wait(TIMEOUT_S) == 0, command.stderr.read()
 
@@ -123,7 +126,7 @@ def _follow_advice(deployment, services):
     failed = [it for it in ended if _last_replica(it).poll() > 0]
     for each in failed:
         assert "run `mnc workers repartition` and start it again" in each.log[-4000:]
-    _repartition_all(deployment, failed)
+    _run_for_all(deployment, failed, "repartition")
     for each in ended:
         each.add_replica()
 
@@ -135,11 +138,18 @@ def _follow_advice(deployment, services):
 def test_every_message_is_handled_in_order_whatever_the_partitions_were(
     *, seed, instances, start_own_nats, deploy, serve, tmp_path
 ):
-    """Even seeds have an outbox, and odd ones partition by id. One instance changes at a time."""
+    """Even seeds have an outbox, and odd ones partition by id. One instance changes at a time.
+
+    Each pair of seeds has another shape of subject, and each change draws the partition's position.
+    """
     rng, is_outbox, nats = random.Random(seed), seed % 2 == 0, start_own_nats()
-    choices = _BY_FIELD if is_outbox else _BY_ID
-    used = [rng.choice(choices[:2])]
-    settings = {"NATS_STREAM_NAME": "cs", **(_OUTBOX if is_outbox else {})}
+    choices, shape = _BY_FIELD if is_outbox else _BY_ID, SHAPES[seed // 2 % len(SHAPES)]
+
+    def draw(arguments):
+        return with_partitions(shape, rng.choice(arguments), rng.choice(positions_in(shape)))
+
+    used = [draw(choices[:2] if is_outbox else ("", "2"))]
+    settings = {"NATS_STREAM_NAME": "cs", **(_OUTBOX if is_outbox else _WITHOUT_DELETES)}
     deployment = deploy(nats_server=nats, collections=["users"], make_stream=False, **settings)
     cluster = Cluster(deployment, folder=tmp_path, instances=0)
 
@@ -147,9 +157,9 @@ def test_every_message_is_handled_in_order_whatever_the_partitions_were(
         if number in cluster.instances:
             cluster.stop(number)
         if instances == 1:
-            cluster.instances[0] = deployment.start(**_subject(used[-1]))
+            cluster.instances[0] = deployment.start(NATS_SUBJECT=used[-1])
         else:
-            cluster.start(number, **_subject(used[-1]))
+            cluster.start(number, NATS_SUBJECT=used[-1])
 
     def wait_for_events():
         cluster.wait_working()
@@ -159,24 +169,32 @@ def test_every_message_is_handled_in_order_whatever_the_partitions_were(
         restart(number)
     cluster.wait_working()
     sender, steps = _Sender(deployment.db.users, is_outbox=is_outbox), 4 if seed == 0 else 6
-    services, late_step = serve(nats, concurrency=4), rng.randrange(1, steps)
+    start_workers = partial(serve, nats, user="admin", concurrency=4)
+
+    def start_late_workers():
+        # A new worker only reads the present subjects, until it is restarted.
+        if not all(subject.startswith("{stream}.{collection}.") for subject in used):
+            created = start_workers(suffix="_late").reach("handled").stop()
+            _run_for_all(deployment, created, "restart", "--from=start")
+        return start_workers(suffix="_late").reach("handled")
+
+    services, late_step = start_workers(), rng.randrange(1, steps)
     with sender.running():
         services.reach("handled")
         for step in range(steps):
             if rng.random() < 0.3:
                 _stop(*services)
-            others = [it for it in choices if it != used[-1]]
-            used.append(used[-2] if step % 2 else rng.choice(others))
+            used.append(used[-2] if step % 2 else draw(choices))
             print(f"seed {seed}: {used}")  # noqa: T201 - for a failure
             restart(cluster.owners()["users"])
             wait_for_events()
             if step == late_step:
-                services += serve(nats, concurrency=4, suffix="_late").reach("handled")
+                services += start_late_workers()
             if step % 2 or rng.random() < 0.3:
                 _follow_advice(deployment, services)
             if step % 2 and step < steps - 1 and rng.random() < 0.7:  # to get partitions again
                 _stop(*services)
-                _repartition_all(deployment, services)
+                _run_for_all(deployment, services, "repartition")
                 services.add_replicas()
 
     def is_complete():
@@ -349,21 +367,124 @@ def test_repartition_recovers_what_a_revert_under_0_4_has_left(start_stream, ser
     services.wait(sender.is_handled_by, "all messages")
 
 
-@pytest.mark.nightly
-def test_a_worker_without_partitions_is_reported_if_they_left_its_filter(start_stream, serve):
-    """Unless the collection is the second token, a further token needs another filter."""
-    subject = "{stream}.{operation}.{collection}"
-    stream = start_stream(**_OUTBOX, NATS_SUBJECT=subject)
-    sender = _Sender(stream.users)
-    sender.publish(stream.connector)
-    worker = serve(stream.nats, user="admin").wait(sender.is_handled_by, "messages").stop()[0]
-    for text in (subject + ".{partition:2:key}", subject):
-        _change(stream, "", NATS_SUBJECT=text)
-        sender.publish(stream.connector)
+def _use(stream, subject, sender, **environment):
+    """Restart the connector with a template, and publish some messages."""
+    assert stream.connector.terminate() == 0
     stream.deployment.settings["NATS_SUBJECT"] = subject
-    assert worker.name in _reported(stream.deployment.run("check").stdout)
-    assert "`mnc rewind`" in stream.deployment.run("workers", "repartition", worker.name).stderr
-    assert not stream.deployment.run(
-        "workers", "restart", worker.name, "--from=now", "-y"
-    ).returncode
-    assert worker.name not in _reported(stream.deployment.run("check").stdout)
+    stream.connector = stream.deployment.start_ready(**environment)
+    sender.publish(stream.connector, range(3))
+
+
+def _filters(stream, service):
+    config = service.info(stream)["config"]
+    return config.get("filter_subjects") or [config["filter_subject"]]
+
+
+@pytest.mark.parametrize(
+    ("shape", "position", "collection"),
+    [
+        (SHAPES[0], 3, "users"),
+        *variants(
+            (SHAPES[0], 1, "users"),
+            (SHAPES[1], 1, "users"),
+            (SHAPES[2], 2, "users"),
+            (SHAPES[3], 3, ["users", "orders"]),
+        ),
+    ],
+    ids=str,
+)
+def test_a_worker_without_partitions_gets_the_changes_that_a_revert_has_left_outside_of_its_filter(
+    *, shape, position, collection, start_own_nats, deploy, serve
+):
+    """It ends before it handles a successor. The other collection's changes never reach it."""
+    permissions = worker_permissions(has_several_collections=collection != "users")
+    exact = re.sub("{.+?}", "*", shape.replace("{stream}", "cs").replace("{collection}", "users"))
+    permissions["publish"].append(f"$JS.API.CONSUMER.CREATE.cs.*.{exact}")
+    stream = LinkedStream(
+        start_own_nats, deploy, {"worker": permissions}, NATS_SUBJECT=shape, **_WITHOUT_DELETES
+    )
+    sender, deployment = _Sender(stream.users, is_outbox=False), stream.deployment
+    sender.publish(stream.connector, range(3))
+    services = serve(stream.nats, collection=collection).wait(sender.is_handled_by, "changes")
+    before = _filters(stream, services.stop()[0])
+    _use(stream, with_partitions(shape, "4", position), sender)
+    stream.insert([1], "idle")
+    _use(stream, shape, sender)
+    assert _reported(deployment.run("check").stdout) == {service.name for service in services}
+
+    for service, replica in zip(services, services.add_replicas(), strict=True):
+        assert replica.wait(TIMEOUT_S) == 1, service.log
+    _follow_advice(deployment, services)
+    services.wait(sender.is_handled_by, "all changes")
+    _stop(*services)
+    assert all([*service.handled().values()] == [1] * 18 for service in services)
+    assert not any("ChangesLostError: the worker" in service.log for service in services)
+    assert not _reported(deployment.run("check").stdout)
+    assert "0 changes in 1 partition" in _repartition(deployment, services[0])
+    assert _filters(stream, services[0]) == before
+
+
+@pytest.mark.nightly
+def test_a_gap_that_the_history_lacks_is_found_in_the_stream(start_stream, serve):
+    """0.5.0 notes no exact filters, and its client gets the missed changes too."""
+    shape, release = SHAPES[0], released_checkout(VERSION_0_5)
+    old = ["env", f"PYTHONPATH={release}/clients/python", sys.executable]
+    old.append(release / "tests/conformance/worker.py")
+    stream = start_stream(NATS_SUBJECT=shape, **_WITHOUT_DELETES)
+    sender, deployment = _Sender(stream.users, is_outbox=False), stream.deployment
+    sender.publish(stream.connector, range(3))
+    (worker, *_), late = (
+        serve(stream.nats, user="admin", replicas=0, name=name) for name in ("billing", "late")
+    )
+    worker.add_replica(old)
+    worker.wait(sender.is_handled_by, "the first changes")
+    _stop(worker)
+    for subject in (with_partitions(shape, "4", 3), shape):
+        _use(stream, subject, sender, **released_version(VERSION_0_5))
+    assert stream.connector.terminate() == 0
+    stream.connector = deployment.start_ready()
+    late[0].add_replica()
+    late[0].wait(lambda service: len(service.handled()) == 12, "the present subjects")
+    _stop(late[0])
+    assert _reported(deployment.run("check").stdout) == {"billing", "late"}
+
+    assert "12 changes in 1 partition" in _repartition(deployment, worker)
+    worker.add_replica(old)
+    worker.wait(sender.is_handled_by, "all changes")
+    assert _reported(deployment.run("check").stdout) == {"late"}
+
+    sender.publish(stream.connector, [0])  # the marker now has exact filters
+    _stop(worker)
+    _use(stream, shape, sender, **released_version(VERSION_0_5))
+    worker.add_replica(old)
+    worker.wait(sender.is_handled_by, "the changes after a rollback")
+
+
+@pytest.mark.nightly
+def test_an_outbox_keeps_its_order_if_new_partitions_leave_a_backlog_on_other_subjects(
+    start_stream, serve
+):
+    """The backlog has no key, so the worker has to handle it one message at a time."""
+    stream = start_stream(NATS_SUBJECT=SHAPES[0], **_OUTBOX)
+    sender, start_workers = _Sender(stream.users), partial(serve, stream.nats, user="admin")
+    sender.publish(stream.connector, [0])
+    services = start_workers().wait(sender.is_handled_by, "the first messages").stop()
+    sender.publish(stream.connector)
+    _use(stream, with_partitions(SHAPES[0], "4:key", 5), sender)
+    _run_for_all(stream.deployment, services, "repartition")
+    services.add_replicas(concurrency=4)
+    services.wait(sender.is_handled_by, "all messages")
+
+
+def test_repartition_passes_the_partitions_whose_history_a_rollback_has_erased(start_stream, serve):
+    """The stored events still name the last event with other partitions, which is gone."""
+    stream = start_stream(**_OUTBOX, **_subject("4:key"))
+    _Sender(stream.users).publish(stream.connector, [0])
+    stream.ask("STREAM.PURGE.cs", {"filter": "cs.users.>"})
+    sender, subject = _Sender(stream.users), _subject("2:key")["NATS_SUBJECT"]
+    for environment in ({}, released_version(VERSION_0_4), {}):
+        _use(stream, subject, sender, **environment)
+    services = serve(stream.nats).expect_exit(1, "`mnc workers repartition`")
+    _follow_advice(stream.deployment, services)
+    for service in services.wait(sender.is_handled_by, "all messages"):
+        assert service.info(stream)["config"]["metadata"]["mnc.count"] == "2"

@@ -63,10 +63,8 @@ def test_a_worker_with_a_list_of_collections_names_the_remedy_after_their_subjec
 ):
     """A worker for several collections exits and suggests a command when NATS_SUBJECT changes.
 
-    The worker's subject filters match no new event. Its error suggests `mnc workers remove`,
-    because `mnc workers repartition` supports only workers with one collection. The removal reports
-    the one change left unhandled under the old subjects. Started again, the worker gets only the
-    change published under the new subjects.
+    The worker's subject filters match no new event. After `mnc workers repartition`, it gets the
+    change that was left under the old subjects, and the one under the new subjects.
     """
     users = {"worker": worker_permissions(has_several_collections=True)}
     stream = LinkedStream(start_own_nats, deploy, users)
@@ -78,11 +76,11 @@ def test_a_worker_with_a_list_of_collections_names_the_remedy_after_their_subjec
     subject = "{stream}.{operation}.{collection}.{id}"
     stream.connector = stream.deployment.start_ready(NATS_SUBJECT=subject)
     stream.insert([3])
-    for each in start_worker().expect_exit(1, "NATS_SUBJECT has changed.*`mnc workers remove`"):
-        removed = stream.deployment.run("workers", "remove", each.name, "--yes")
-        assert removed.returncode == 0, removed.stderr
-        assert "with 1 unhandled change" in removed.stderr
-    start_worker().expect([3])
+    advice = "NATS_SUBJECT has changed.*`mnc workers repartition`"
+    for each in start_worker().expect_exit(1, advice):
+        result = stream.deployment.run("workers", "repartition", each.name, "--yes")
+        assert "2 changes in 1 partition" in result.stdout, result.stderr
+    start_worker().expect([2, 3])
 
 
 def test_a_glob_matches_collection_names_that_contain_a_dot(unlinked, serve):

@@ -178,11 +178,13 @@ def test_restarting_a_worker_keeps_its_consumer_if_the_nats_user_may_not_recreat
 def test_a_worker_that_cannot_be_repartitioned_gets_its_changes_by_a_restart_and_a_rewind(deploy):
     """If `mnc workers repartition` fails, the suggested remedy delivers the unhandled changes.
 
-    NATS_SUBJECT changes so that no filter matches both the old and the new subjects of a worker (a
-    consumer built on the client library). After `mnc workers restart --from now` and `mnc rewind`,
-    the worker gets the changes that were published under either layout.
+    With the new NATS_SUBJECT, the orders of a tenant named `users` would match the worker's old
+    filter. After `mnc workers restart --from now` and `mnc rewind`, the worker gets the changes
+    that were published under either layout.
     """
-    deployment = deploy(collections=("users",), make_stream=False)
+    deployment = deploy(
+        collections=("users", "orders"), make_stream=False, MONGO_WATCH_OPERATIONS="insert"
+    )
     connector = deployment.start_ready()
     _publish(deployment, connector, ["handled"])
     with RunningWorker(deployment) as worker:
@@ -190,7 +192,7 @@ def test_a_worker_that_cannot_be_repartitioned_gets_its_changes_by_a_restart_and
     stopped_at = datetime.now(UTC)
     _publish(deployment, connector, ["old subject"])
     assert connector.terminate() == 0
-    deployment.settings["NATS_SUBJECT"] = "{stream}.{operation}.{collection}.{id}"
+    deployment.settings["NATS_SUBJECT"] = "{stream}.{field:tenant}.{collection}.{id}"
     _publish(deployment, deployment.start_ready(), ["new subject"])
     assert "`--from now`" in _run(deployment, "repartition", "mailer", "-y", exit_code=1)
     _run(deployment, "restart", "mailer", "--from", "now", "-y")

@@ -3,12 +3,14 @@
 import random
 
 import pytest
+from tests.support.subject_shapes import SHAPES, positions_in, with_partitions
 from tests.unit.workers.listings import listed
 
 from mnc.encode.subject import SubjectTemplate
 from mnc.model import Epoch, ResumeToken, StreamSeq
+from mnc.nats.config.subject_patterns import covers
 from mnc.nats.connection.stream_api import StreamMessage
-from mnc.nats.markers.marker_format import MarkerContent, StoredMarker
+from mnc.nats.markers.marker_format import MarkerContent, StoredMarker, whole_filter
 from mnc.nats.markers.partition_history import PartitionHistory, Partitioning
 from mnc.position.model import Marker, Position
 from mnc.workers.layout import Layout
@@ -18,6 +20,9 @@ _MARKER = Marker(position=Position(token=ResumeToken("82" + "0" * 16), epoch=Epo
 
 
 def _template(partitions):
+    """Take the argument of `{partition:…}`, or a whole template."""
+    if partitions.startswith("{stream}"):
+        return SubjectTemplate(partitions, "shop")
     return SubjectTemplate(
         "{stream}.{collection}" + (partitions and f".{{partition:{partitions}}}")
     )
@@ -41,6 +46,15 @@ def _stored(partitions, history, *, last_event_seq, seq):
     return StoredMarker.decode(message)
 
 
+def _events(partitions):
+    return _template(partitions).matching("cs", "users")
+
+
+def _history_for(marker, partitions, *, now_s=0, found_seq=0):
+    present = _partitioning(partitions)
+    return marker.history_for(_events(partitions), present, now_s=now_s, found_seq=found_seq)
+
+
 def _timeline(*periods):
     """Publish some events with each setting. The first ends at the time 10, the next at 20."""
     history, events = PartitionHistory(0), []
@@ -48,7 +62,7 @@ def _timeline(*periods):
         events += [_partitioning(partitions)] * count
         if number < len(periods):
             marker = _stored(partitions, history, last_event_seq=len(events), seq=len(events) + 1)
-            history = marker.history_for(_partitioning(periods[number][0]), now_s=10 * number)
+            history = _history_for(marker, periods[number][0], now_s=10 * number)
     return Timeline(_partitioning(periods[-1][0]), history), events
 
 
@@ -67,19 +81,56 @@ def test_the_history_knows_the_last_event_with_other_partitions_and_only_true_ra
                 assert {*events[after : int(min(until, len(events)))]} <= {own}, periods
 
 
+@pytest.mark.parametrize("shape", SHAPES)
+def test_after_a_revert_the_events_name_what_a_worker_without_partitions_has_missed(shape):
+    """The header is there exactly if the worker's filter doesn't match the events in between."""
+    whole = whole_filter(_events(shape), "cs_position.users", "shop")
+    for position in positions_in(shape):
+        between = with_partitions(shape, "16", position)
+        is_missed = not covers(whole, _events(between))
+        timeline, _ = _timeline((shape, 20), (between, 30), (shape, 0))
+        expected = "Mnc-Other-Subjects: 50\r\n" if is_missed else ""
+        assert timeline.history.header_lines(timeline.present, whole) == expected, between
+        for floor_seq in (20, 50):
+            worker = listed(subject=whole, notes={"mnc.floor": str(floor_seq)})
+            assert timeline.has_bypassed(worker) == (is_missed and floor_seq < 50), between
+
+        unused, _ = _timeline((shape, 20), (between, 0), (shape, 0))
+        assert not unused.history.header_lines(unused.present, whole), between
+
+
+@pytest.mark.parametrize(
+    ("subject", "created_s", "is_missed"),
+    [
+        ("cs.users.>", 0, False),
+        ("cs.users.*.*", 0, True),
+        ("cs.users.insert.>", 0, True),
+        ("cs.users.insert.>", 25, False),
+        ("cs.orders.*.*", 0, False),
+    ],
+)
+def test_a_plain_consumer_misses_the_events_of_reverted_partitions_outside_of_its_filter(
+    subject, created_s, is_missed
+):
+    shape = "{stream}.{collection}.{operation}.{id}"
+    timeline, _ = _timeline((shape, 1), (with_partitions(shape, "4", 2), 1), (shape, 0))
+    plain = listed(subject=subject, is_plain=True, created_s=created_s)
+    assert bool(timeline.reverted_past(plain, _events(shape))) == is_missed
+
+
 def test_a_marker_without_a_history_leaves_the_earlier_events_unknown():
     present = _partitioning("8")
-    history = _stored("8", None, last_event_seq=70, seq=71).history_for(present, now_s=0)
+    history = _stored("8", None, last_event_seq=70, seq=71).history
     assert (history.since_seq, history.others_until(present)) == (70, 0)
 
 
 def test_the_events_of_a_broken_chain_count_for_the_partitions_that_ended():
     """They may follow the old marker, or slip in between the new owner's read and its marker."""
     old, new = _stored("8", PartitionHistory(0), last_event_seq=70, seq=71), _partitioning("16")
-    assert old.history_for(new, now_s=0, found_seq=75).others_until(new) == 75
-    changed = _stored("16", old.history_for(new, now_s=0), last_event_seq=70, seq=76)
-    assert changed.history_for(new, now_s=0, found_seq=75).others_until(new) == 75
-    assert changed.history_for(new, now_s=0, found_seq=80).others_until(new) == 70
+    assert _history_for(old, "16", found_seq=75).others_until(new) == 75
+    changed = _stored("16", _history_for(old, "16"), last_event_seq=70, seq=76)
+    assert _history_for(changed, "16", found_seq=75).others_until(new) == 75
+    assert _history_for(changed, "16", found_seq=80).others_until(new) == 70
 
 
 @pytest.mark.parametrize(

@@ -3,6 +3,7 @@
 // The first consumer has the worker's name, and its configuration fixes the start and the partitions
 // for all replicas. A worker with partitions always starts after the last event that was published
 // with other partitions. Once such an event lies after its start, it may miss changes, and has to end.
+// A worker without partitions ends if an event since its creation was outside of its subject filter.
 
 import { setTimeout as sleep } from "node:timers/promises";
 import { isDeepStrictEqual } from "node:util";
@@ -139,14 +140,19 @@ export class Group {
   }
 
   /**
-   * Return false if an event, or one between the start and it, has other partitions.
+   * Return false if an event, or one since the start, has other partitions or subjects.
    *
    * @param {Message} event
    */
   admits(event) {
-    const othersSeq = Number(event.headers?.get("Mnc-Other-Partitions") || 0);
-    const isUnbroken = this.partitions.count === 1 || othersSeq < this.#startSeq;
-    return isUnbroken && this.partitions.fit(event);
+    if (this.partitions.count > 1) {
+      const othersSeq = Number(event.headers?.get("Mnc-Other-Partitions") || 0);
+      return othersSeq < this.#startSeq && this.partitions.fit(event);
+    }
+    const othersSeq = Number(event.headers?.get("Mnc-Other-Subjects") || 0);
+    if (othersSeq <= this.floorSeq || othersSeq < this.#startSeq) return true;
+    // `mnc workers repartition` can't read again what a stream removes after its delivery.
+    return this.partitions.pattern === `${this.stream}.>` || !this.streamState.keepsReadMessages;
   }
 
   /**
@@ -158,7 +164,9 @@ export class Group {
     if (this.#options.concurrency === 1) return false;
     return this.#keyed.some((it) => {
       const field = it.partitions?.field || this.#lostKey(it);
-      return field && field !== headers?.get("Mnc-Key-Field") && covers(it.subject, subject);
+      if (!field || field === headers?.get("Mnc-Key-Field")) return false;
+      // A former subject doesn't show which of the collections the event belongs to.
+      return covers(it.subject, subject) || !this.filters().some((own) => covers(own, subject));
     });
   }
 
@@ -546,10 +554,9 @@ export class Group {
   }
 
   subjectsChanged() {
-    const command = this.#options.selection.isSingle ? "repartition" : "remove";
     return workLost(
       `NATS_SUBJECT has changed, so the worker ${this.name} misses changes until you ` +
-        `run \`mnc workers ${command}\` and start it again`,
+        "run `mnc workers repartition` and start it again",
     );
   }
 }

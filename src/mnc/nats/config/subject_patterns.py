@@ -9,6 +9,18 @@ def covers(pattern: str, subject: str) -> bool:
     return common(pattern, subject) == subject
 
 
+def is_covered(subject: str, patterns: Iterable[str]) -> bool:
+    """Return whether one of the `patterns` matches all that `subject` matches."""
+    return any(covers(pattern, subject) for pattern in patterns)
+
+
+def are_mixed(one: str, other: str) -> bool:
+    """Return whether the first token in which two patterns differ is a wildcard in one of them."""
+    pairs = zip(one.split("."), other.split("."), strict=False)
+    difference = next(({left, right} for left, right in pairs if left != right), set[str]())
+    return not difference.isdisjoint({"*", ">"})
+
+
 def overlap(one: str, other: str) -> bool:
     """Return whether some subject matches both patterns."""
     return common(one, other) is not None
@@ -40,10 +52,20 @@ def disjoint(filters: Iterable[str]) -> Sequence[str]:
     return sorted(found)
 
 
+def unmixed(filters: Iterable[str]) -> Sequence[str]:
+    """Return filters that match at least the same subjects, and of which no two `are_mixed`."""
+    found = {*filters}
+    while pairs := [pair for pair in combinations(sorted(found), 2) if are_mixed(*pair)]:
+        found = found.difference(pairs[0]) | {_union(*pairs[0])}
+    return sorted(found)
+
+
 def _union(one: str, other: str) -> str:
-    """Return one filter that matches everything that two overlapping filters match."""
+    """Return one filter that matches everything that two filters match."""
     found: list[str] = []
-    for left, right in zip(one.split("."), other.split("."), strict=False):
+    for left, right in zip_longest(one.split("."), other.split(".")):
+        if left is None or right is None:
+            return ".".join([*found[:-1], ">"])
         if ">" in {left, right}:
             return ".".join([*found, ">"])
         found.append(left if left == right else "*")

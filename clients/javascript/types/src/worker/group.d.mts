@@ -60,7 +60,7 @@ export class Group {
      */
     isForeign(change: DeliveredChange): boolean;
     /**
-     * Return false if an event, or one between the start and it, has other partitions.
+     * Return false if an event, or one since the start, has other partitions or subjects.
      *
      * @param {Message} event
      */
