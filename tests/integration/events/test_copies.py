@@ -44,14 +44,15 @@ def test_a_backup_publishes_hidden_fields_only_if_an_operator_asks_for_it_by_nam
         wait_until(are_withheld, timeout_s=30, what=f"the withheld snapshots of {names}")
 
     connector = deployment.start_ready()
-    payments.aggregate([{"$out": "nightly"}])
-    wait_for_withheld("nightly")
+    for name in ("nightly", "yearly"):
+        payments.aggregate([{"$out": name}])
+    wait_for_withheld("nightly", "yearly")
     assert any("card.number" in line["problem"] for line in connector.log("settings.misread"))
     connector.kill()
     payments.aggregate([{"$out": "nightly"}])
     payments.aggregate([{"$out": "weekly"}])
-    connector = deployment.start_ready()
-    wait_for_withheld("nightly", "weekly")
+    connector = deployment.start_ready(MONGO_IGNORE_UPDATES_OF="seen")  # this rebuilds the buckets
+    wait_for_withheld("nightly", "weekly", "yearly")
     assert "can't be dismissed" in deployment.run("dismiss", "--all").stderr
     assert "nightly is left out" in deployment.run("snapshot", "*", "--wait").stderr
     assert leaks() == []
@@ -59,5 +60,5 @@ def test_a_backup_publishes_hidden_fields_only_if_an_operator_asks_for_it_by_nam
     deployment.db.nightly.drop()
     deployment.db.nightly.insert_one({})
     deployment.run("snapshot", "weekly", "--wait")
-    wait_for_withheld()
+    wait_for_withheld("yearly")
     assert leaks() == ["weekly"]

@@ -70,10 +70,10 @@ async def test_a_copy_is_withheld_until_an_operator_requests_its_snapshot(killed
 @pytest.mark.parametrize("was_dropped", [False, True])
 @virtual_time
 async def test_a_copy_is_also_withheld_if_mnc_knows_its_name(was_dropped):
-    """A nightly backup replaces the previous one, or follows its drop."""
+    """A nightly backup replaces the previous one, or follows its drop. Discovery lags the lane."""
     world = World()
     world.source.write("backup")
-
+    world.source.delay_s = lambda stream: 0 if stream.collections else 3
     async with running(world, "*", **_EXPOSING) as instance:
         await trio.sleep(10)
         before = _published(world, "backup")
