@@ -1,6 +1,7 @@
 """A cluster of three instances loses and duplicates no event during faults and rollouts."""
 
 import random
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from tests.injection.cluster_faults import (
@@ -60,6 +61,23 @@ def test_random_faults_in_an_mnc_cluster_cause_no_loss_or_duplicates(scene, faul
             cluster.wait_working()
     assert len(cluster.groups_entered()) == 1
     cluster.deployment.finish(writer.possible_events)
+
+
+@pytest.mark.nightly
+def test_a_deploy_that_starts_new_instances_first_keeps_the_raft_group(deploy, tmp_path):
+    """The old instances hand over their votes, so publishing doesn't wait for a new group."""
+    deployment = deploy(collections=COLLECTIONS)
+    cluster = Cluster(deployment, folder=tmp_path)
+    cluster.wait_working()
+    with deployment.writer(seed=1) as writer:
+        for new in [cluster.start(number) for number in range(SIZE, 2 * SIZE)]:
+            new.wait_ready(timeout_s=READY_S)
+        with ThreadPoolExecutor() as together:
+            list(together.map(cluster.stop, range(SIZE)))
+        cluster.wait_whole()
+        cluster.wait_working()
+    assert len(cluster.groups_entered()) == 1
+    deployment.finish(writer.events)
 
 
 def test_a_rolling_restart_that_adds_a_collection_captures_its_first_writes(deploy, tmp_path):
