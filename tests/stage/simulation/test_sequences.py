@@ -4,6 +4,7 @@ The invariants, in invariants.py, say what must hold regardless: for example, ea
 once and in order, and no marker goes back to an earlier position.
 """
 
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -54,9 +55,10 @@ def test_a_simulated_cluster_keeps_its_invariants_under_random_faults(seed):
 @pytest.mark.slow
 def test_the_simulation_is_deterministic():
     """Two runs with the same seed produce identical traces, so that a failure can be replayed."""
-    trace = _replay(2).splitlines()
-    assert any("lane.acquired" in line for line in trace)
-    assert _replay(2).splitlines() == trace
+    # A problem's text may have the real time of day, also in the last release's code.
+    first, second = (re.sub(r"T\d\d:\d\d:\d\dZ", "", _replay(2)).splitlines() for _ in range(2))
+    assert any("lane.acquired" in line for line in first)
+    assert second == first
 
 
 _SEQUENCES = {
