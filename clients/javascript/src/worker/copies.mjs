@@ -42,10 +42,9 @@ export function copyChange(change, message) {
 function copyJson(value) {
   if (typeof value !== "object" || value === null) return value;
   if (Array.isArray(value)) return value.map(copyJson);
-  const copy = { ...value };
-  for (const name in copy) {
-    if (typeof copy[name] === "object") copy[name] = copyJson(copy[name]);
-  }
+  // Spreading is slow for documents of many shapes, but only it copies a field named `__proto__`.
+  const copy = Object.hasOwn(value, "__proto__") ? { ...value } : {};
+  for (const name in value) copy[name] = copyJson(value[name]);
   return copy;
 }
 
