@@ -12,6 +12,7 @@ The programs `tests/conformance/libraries.*` have this protocol:
 """
 
 import json
+import os
 import re
 import socket
 import subprocess
@@ -100,13 +101,13 @@ def closed_destination():
         yield f"http://127.0.0.1:{reserved.getsockname()[1]}"
 
 
-@pytest.mark.parametrize("language", _LANGUAGES)
+@pytest.mark.parametrize(
+    "language", [name for name in _LANGUAGES if os.environ.get("MNC_CLIENT", "") in ("", name)]
+)
 def test_each_library_fails_times_out_and_stops_as_the_manual_says(
     language, drivers, unlinked, destination, closed_destination
 ):
     """Every call also gets an unedited change in its worker's context, and no header is logged."""
-    if language not in drivers:
-        pytest.skip("MNC_CLIENT selects another client")
     program, installation, libraries = _LANGUAGES[language]
     run_tool(*installation, cwd=drivers[language][-1].parent)
     command = install_program(drivers, language, "libraries", (_PROGRAMS / program).read_text())
