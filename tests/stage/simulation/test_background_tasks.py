@@ -11,11 +11,15 @@ import trio
 from tests.fakes.jetstream import Message
 from tests.fakes.virtual_time import unix_time, virtual_time
 from tests.stage.simulation.player import play_on, running_cluster
-from tests.stage.simulation.steps import Drop, Lag, Sleep, Write
+from tests.stage.simulation.steps import Drop, Kill, Lag, Sleep, Stop, Write
 from tests.stage.simulation.world import BUSY, QUIET, SIZE, Setup
+from tests.support.soak import NIGHTLY
+from trio_util import run_and_cancelling
 
+from mnc.errors import Reason
 from mnc.mongo.checkpoints.heartbeats import MongoHeartbeats
 from mnc.nats.buckets.large_payloads import JetStreamPayloadStore
+from mnc.service import problem_notices
 
 
 @virtual_time
@@ -74,6 +78,37 @@ async def test_a_stopped_collection_causes_one_notice_in_the_whole_cluster():
             json.loads(it.payload) for it in world.nats.jetstream.streams["cs_notices"].history
         ]
         assert [(it["event"], it["collection"]) for it in notices] == [("stopped", "test.busy_0")]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "fault", [Stop("bare_0", 5), pytest.param(Kill("bare_0", 30), marks=NIGHTLY)], ids=str
+)
+@virtual_time
+async def test_a_problem_that_moves_with_its_collection_is_only_resolved_when_it_ends(
+    fault, monkeypatch
+):
+    monkeypatch.setattr(problem_notices, "_WARNING_LASTS_S", 0)
+    monkeypatch.setattr(problem_notices, "_SETTLED_S", 60)
+    leaks = [Reason("a hidden field was renamed")]
+
+    async def probe():
+        while True:
+            for owner in world.owners_of("bare_0"):
+                owner.lanes["bare_0"].probed(leaks)
+            await trio.sleep(1)
+
+    def events():
+        history = world.nats.jetstream.streams["cs_notices"].history
+        notices = [json.loads(message.payload) for message in history]
+        return [notice["event"] for notice in notices if notice["code"] == "filter_ineffective"]
+
+    async with running_cluster(Setup()) as world, run_and_cancelling(probe):
+        await play_on(world, [Sleep(65), fault, Sleep(110)])
+        assert events() == ["problem"]
+        leaks.clear()
+        await trio.sleep(30)
+        assert events() == ["problem", "resolved"]
 
 
 @pytest.mark.slow

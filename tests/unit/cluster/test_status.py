@@ -162,3 +162,26 @@ def test_the_moves_metric_counts_gained_and_lost_collections(registry, telemetry
 
 def _in_term(term, leader, *, role=Role.FOLLOWER):
     return replace(_VIEW, soft_state=SoftState(term=term, role=role, leader=leader))
+
+
+def _with_state(**changes):
+    return replace(_VIEW, state=replace(_VIEW.state, **changes))
+
+
+def test_a_new_owner_process_or_leader_is_a_handover_but_a_new_collection_is_not():
+    """Otherwise, where tenants are created all the time, no recovery would be announced."""
+    assigned, moved = _VIEW.state.assignments, Assignment(owner=_C, epoch=Epoch(8))
+    restarted = {**_VIEW.state.members, _C: Member(name="x", incarnation="k")}
+    elected = replace(_VIEW, soft_state=replace(_VIEW.soft_state, leader=_A))
+    assert _with_state(assignments={**assigned, "movies": moved}).has_handover_since(_VIEW)
+    assert _with_state(members=restarted).has_handover_since(_VIEW)
+    assert elected.has_handover_since(_VIEW)
+    assert not _with_state(assignments={"new": moved}).has_handover_since(_VIEW)
+
+
+def test_collections_are_unattended_without_a_leader_or_a_responsive_owner():
+    view = replace(_with_state(assignments=_VIEW.state.owned_by(_A)), silent_since={})
+    assert view.is_attended
+    assert not replace(view, silent_since={_A: datetime.now(UTC)}).is_attended
+    assert not replace(view, soft_state=replace(view.soft_state, leader=None)).is_attended
+    assert not _VIEW.is_attended  # the owner of movies has left

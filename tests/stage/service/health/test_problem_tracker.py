@@ -1,5 +1,7 @@
 """A persistent problem is logged and announced once, however often it flaps."""
 
+import math
+
 import pytest
 import trio
 from structlog.testing import capture_logs
@@ -79,6 +81,49 @@ async def test_a_problem_is_announced_when_it_starts_spreads_and_is_resolved():
     await trio.sleep(120)
     await successor.announce()
     assert stream.sent[2:] == [("stream_lost", "resolved")]
+
+
+async def _announce_for(seconds, notices):
+    for _ in range(seconds // 5):
+        await trio.sleep(5)
+        await notices.announce()
+
+
+@pytest.mark.parametrize("kind", Kind, ids=lambda kind: kind.code)
+@virtual_time
+async def test_no_kind_is_resolved_while_its_next_owner_may_not_have_reported_it(kind):
+    """Another instance has announced the problem and exited. A later recovery is announced."""
+    elsewhere, stream, handovers = [Problem(kind)], _Notices(), [-math.inf]
+    stream.sent.append((kind.code, "problem"))
+    tracker = ProblemTracker([], Lifecycles())
+    notices = ProblemNotices(stream, tracker, lambda: elsewhere, lambda: handovers[-1])
+    await _announce_for(130, notices)
+    handovers.append(trio.current_time())
+    elsewhere.clear()
+    await _announce_for(110, notices)
+    is_seen_by_all = kind in {Kind.NATS_UNREACHABLE, Kind.NO_QUORUM, Kind.INSTANCE_SILENT}
+    assert len(stream.sent) == 1 + is_seen_by_all
+    elsewhere.append(Problem(kind))
+    await _announce_for(20, notices)
+    assert len(stream.sent) == 1 + is_seen_by_all
+    elsewhere.clear()
+    await _announce_for(5, notices)
+    assert stream.sent[1 + is_seen_by_all :] == [(kind.code, "resolved")]
+
+
+@virtual_time
+async def test_a_restart_without_mongodb_resolves_nothing():
+    """The report of a leak is in MongoDB, so the new process doesn't know about it yet."""
+    problems, stream = [Problem(Kind.MONGO_UNAVAILABLE, collection=ns("users"))], _Notices()
+    stream.sent.append(("filter_ineffective", "problem"))
+    notices = ProblemNotices(stream, tracker := ProblemTracker(problems, Lifecycles()), list)
+    async with run_and_cancelling(tracker.run):
+        await _announce_for(300, notices)
+        problems.clear()
+        await _announce_for(100, notices)
+        assert len(stream.sent) == 1
+        await _announce_for(50, notices)
+    assert stream.sent[1:] == [("filter_ineffective", "resolved")]
 
 
 @pytest.mark.parametrize("query", ["read", "estimate"])
