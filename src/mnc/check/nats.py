@@ -1,34 +1,29 @@
-"""Queries NATS for `mnc check`, without changing anything.
-
-NATS doesn't answer a request that the user lacks the permission for, so such a request takes until
-the deadline. Requests are therefore sent concurrently.
-"""
+"""Queries NATS for `mnc check`, without changing anything."""
 
 import math
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, suppress
-from dataclasses import replace
-from typing import Any
+from dataclasses import dataclass, replace
+from itertools import chain, starmap
 
 import trio
 
 from mnc.check import nats_findings as findings
 from mnc.check.deadline import Omissions
 from mnc.check.finding import Check, Finding
+from mnc.check.nats_requests import Answer, Requests
 from mnc.check.permissions import Rules, denied_subjects, permission_findings
-from mnc.concurrency.fan_out import for_each
 from mnc.config import OversizePolicy, Retention, Settings
 from mnc.encode.subject import dead_letter_subject, marker_subject
 from mnc.errors import (
     NatsError,
     NatsRefusedError,
     NatsUnavailableError,
-    OutcomeUnknownError,
     StreamMissingError,
 )
 from mnc.formatting import format_names
-from mnc.json_text import from_json, to_json
+from mnc.json_text import to_json
 from mnc.model import Namespace
 from mnc.nats.config import retention, stream_config
 from mnc.nats.config.account import DEFAULT_REPLICAS, NewStream, Quota, choose_replicas
@@ -59,7 +54,6 @@ from mnc.nats.connection.failures import (
 )
 from mnc.nats.connection.session import NatsSession
 from mnc.nats.connection.stream_api import REFUSED, StreamApi
-from mnc.nats.connection.subscriptions import Msg
 from mnc.nats.connection.transports import WEBSOCKET_PORTS
 from mnc.nats.markers.exposed_consumers import exposure_of, is_exposed
 from mnc.nats.markers.position_markers import last_positions
@@ -73,16 +67,11 @@ from mnc.position.model import BucketGeneration, StreamPosition
 from mnc.problems import Kind
 from mnc.workers.cut_off import CutOffSearch, StreamRecord
 
-_Answer = dict[str, Any]
-
 Markers = Mapping[Namespace, StreamPosition | NatsError]
 """By collection, the position in the stream or the error from reading it.
 
 Collections without a position are omitted.
 """
-
-_ANSWER_MIN_S = 0.5
-"""The minimum timeout of a request, even if connecting has used up the deadline."""
 
 _RISKS: tuple[OversizePolicy, ...] = ("stop", "deadletter", "objectstore")
 """The policies for oversized events, riskiest first."""
@@ -116,8 +105,9 @@ async def check_nats(
     by_stream = {name: list[Namespace]() for name in settings.streams}
     for namespace in watched:
         by_stream[settings.stream_of(namespace)].append(namespace)
+    requests = Requests(session, omissions, deadline=deadline)
     streams = {
-        name: _StreamChecks(session, settings, name, own, deadline, omissions=omissions)
+        name: _StreamChecks(session, settings, name, own, requests, omissions=omissions)
         for name, own in by_stream.items()
     }
     # Read these before sending requests, because unanswered requests may make the session
@@ -132,18 +122,23 @@ async def check_nats(
             records = await read_records()
     for name, checks in streams.items():
         prefix = f"stream {name}: " if len(streams) > 1 else ""
-        found += (replace(it, found=prefix + it.found) for it in checks.findings)
+        found += (replace(finding, found=prefix + finding.found) for finding in checks.findings)
     riskiest = min((checks.oversize for checks in streams.values()), key=_RISKS.index)
     found.append(findings.max_payload(max_payload_bytes, riskiest))
     answered = {name: checks for name, checks in streams.items() if checks.markers is not None}
     accounts = [checks.account for checks in answered.values() if checks.account is not None]
-    needed = [new for it in answered.values() for new in it.needed_streams]
-    optional = [new for it in answered.values() for new in it.optional_streams]
-    known = list({n: c for it in answered.values() for n, c in it.known_configs.items()}.values())
+    needed = [new for checks in answered.values() for new in checks.needed_streams]
+    optional = [new for checks in answered.values() for new in checks.optional_streams]
+    by_name = {
+        name: config
+        for checks in answered.values()
+        for name, config in checks.known_configs.items()
+    }
+    known = [*by_name.values()]
     if accounts:
         found += findings.account(
             accounts[0],
-            existing=[it.config for it in answered.values() if it.config is not None],
+            existing=[checks.config for checks in answered.values() if checks.config is not None],
             needed=needed,
             optional=optional,
             others=known,
@@ -175,6 +170,21 @@ def _other_publishers(settings: Settings, markers: Markers) -> Iterator[Finding]
         )
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Survey:
+    """What NATS has said about one stream and its surroundings."""
+
+    info: StreamInfo | None
+    """None if the stream doesn't exist, or there is an `error`."""
+    error: NatsError | None
+    others: Sequence[StreamInfo]
+    """All streams if they are listed; otherwise at most the payload bucket."""
+    is_listed: bool
+    overlapping: Collection[str] | NatsError
+    """The other streams that listen on this stream's subjects, or why they are unknown."""
+    plan: BatchPlan
+
+
 class _StreamChecks:
     """The checks of one stream, and what they have found."""
 
@@ -184,18 +194,20 @@ class _StreamChecks:
         settings: Settings,
         stream: str,
         watched: Sequence[Namespace],
-        deadline: float,
+        requests: Requests,
         *,
         omissions: Omissions,
     ) -> None:
         self._session = session
         self._settings = settings
         self._stream = stream
-        self._deadline = deadline
+        self._requests = requests
         self._omissions = omissions
         self._subjects = settings.subjects_of(stream)
         sections = settings.for_sections
-        oversizes = {it.nats_oversize for it in sections if it.nats_stream_name == stream}
+        oversizes = {
+            section.nats_oversize for section in sections if section.nats_stream_name == stream
+        }
         self.oversize = min(oversizes, key=_RISKS.index)
         self.watched = watched
         self._companions = companions_of(settings, stream, self._kv_buckets())
@@ -205,7 +217,7 @@ class _StreamChecks:
         """None if JetStream doesn't answer."""
         self.config: StreamConfig | None = None
         """The stream's configuration; None if it doesn't exist."""
-        self.account: _Answer | None = None
+        self.account: Answer | None = None
         """The answer to $JS.API.INFO; None if the user lacks the permission."""
         self.needed_streams: list[NewStream] = []
         """The streams and buckets that `mnc serve` has to create, or whose retention it changes."""
@@ -215,99 +227,119 @@ class _StreamChecks:
         """The missing streams for large payloads and notices. Publishing starts without them."""
         self._wanted = settings.retention_of(stream)
         self._payload_stream = Bucket.of_stream(stream).stream
-        self._user: _Answer = {}
+        self._user: Answer = {}
         """The answer to $SYS.REQ.USER.INFO, with the user's permissions; empty if there was
         none."""
 
     async def run(self) -> None:
         """Run all checks of the stream, and collect the results in `findings`."""
-        stored = self._subjects.stored
-        user, account, streams, answer, *names = await self._ask_all(
-            [
-                (USER_INFO, b""),
-                (ACCOUNT_INFO, b""),
-                (STREAM_LIST, b""),
-                (f"$JS.API.STREAM.INFO.{self._stream}", b""),
-                *((STREAM_NAMES, to_json({"subject": subject})) for subject in stored),
-            ]
+        survey = await self._survey()
+        self.findings += permission_findings(
+            self._use(survey), self._granted, self._session.api.sent
         )
-        self._user = {} if isinstance(user, NatsError) else user
-        self.account = None if isinstance(account, NatsError) else account
-        found = answer if isinstance(answer, NatsError) else StreamInfo.of(answer)
-        others, is_listed = await self._streams(streams), not isinstance(streams, NatsError)
-        plan = await self._plan_batches(found)
-        info, refused = None, None
-        if not isinstance(found, NatsError):
-            try:
-                check_leader(found)
-                await check_remote_stream(self._session, self._stream, stored)
-                info = found
-            except NatsError as error:
-                refused = error
-        elif not isinstance(found, StreamMissingError):
-            refused = found
-        config = self.config = None if info is None else info.config
-        use = self._use(
-            info,
-            missing=self._missing(config, others, is_listed=is_listed),
-            has_markers=not plan.waits_for_upgrade,
-        )
-        self.findings += permission_findings(use, self._granted, self._session.api.sent)
-        if refused is not None:
-            self.findings.append(
-                findings.problem(
-                    "JetStream", refused, Kind.STREAM_UNAVAILABLE if refused.is_transient else None
-                )
-            )
+        if (error := survey.error) is not None:
+            kind = Kind.STREAM_UNAVAILABLE if error.is_transient else None
+            self.findings.append(findings.problem("JetStream", error, kind))
             return
-        self.markers = {} if config is None else await self._read_markers()
-        transform = None if config is None else SubjectTransform.of(config, stored)
-        moved_to = "" if transform is None else transform.destination
-        without_batches = plan.refusal or self._may_not_add(config)
-        flags = () if plan.refusal else BATCH_FLAGS
-        configs = [other.config for other in others]
-        self.known_configs = {it.name: it for it in (*configs, config) if it is not None}
-        is_clustered = False if is_listed and is_standalone(others) else self._is_clustered(info)
+        info = survey.info
+        self.markers = {} if info is None else await self._read_markers()
+        configs = [other.config for other in survey.others]
+        self.known_configs = {
+            config.name: config for config in filter(None, (*configs, self.config))
+        }
+        is_alone = survey.is_listed and is_standalone(survey.others)
+        is_clustered = False if is_alone else self._is_clustered(info)
         expected = (
             self._new_config(is_clustered)
             if info is None
             else retention.applied(info, self._wanted)
         )
         quota = None if self.account is None else Quota.of(self.account, expected.num_replicas)
-        self._note_missing_streams(expected, configs if is_listed else None)
+        self._note_missing_streams(expected, configs if survey.is_listed else None)
         self.findings += [
             findings.jetstream(quota),
-            findings.publishing(
-                without_batches,
-                require_fencing=self._settings.nats_require_fencing,
-                moved_to=moved_to,
-            ),
-            findings.stream(self._stream, info, stored, flags=flags, may_add=not without_batches),
-            *findings.declared_flags(config, () if without_batches else flags),
-            findings.subjects(stored, self._overlapping(names), moved_to=moved_to),
+            *self._publishing(survey),
             *findings.copies(self._stream, copies_of(self._stream, configs)),
             await self._replicas(expected, info, is_clustered=is_clustered),
+            *findings.takeovers(self._kv_buckets(), survey.others),
         ]
-        self.findings += findings.takeovers(self._kv_buckets(), others)
         if info is None:
             self.findings.append(findings.limits(expected))
-            return
-        takes_batches = plan.refusal is None and not self._lacks_for_batches(info.config)
+        else:
+            self.findings += await self._existing_stream(info, expected, survey, quota)
+
+    async def _survey(self) -> _Survey:
+        """Ask about the user, the account and the streams, and set the attributes for them."""
+        user, account, first_page, answer, *names = await self._ask_all(
+            (USER_INFO, b""),
+            (ACCOUNT_INFO, b""),
+            (STREAM_LIST, b""),
+            (f"$JS.API.STREAM.INFO.{self._stream}", b""),
+            *((STREAM_NAMES, to_json({"subject": subject})) for subject in self._subjects.stored),
+        )
+        self._user = {} if isinstance(user, NatsError) else user
+        self.account = None if isinstance(account, NatsError) else account
+        found = answer if isinstance(answer, NatsError) else StreamInfo.of(answer)
+        others, plan = await self._streams(first_page), await self._plan_batches(found)
+        error = await self._why_unusable(found)
+        info = found if isinstance(found, StreamInfo) and error is None else None
+        self.config = None if info is None else info.config
+        return _Survey(
+            info=info,
+            error=error,
+            others=others,
+            is_listed=not isinstance(first_page, NatsError),
+            overlapping=self._overlapping(names),
+            plan=plan,
+        )
+
+    async def _why_unusable(self, found: StreamInfo | NatsError) -> NatsError | None:
+        """Return why the stream can't be used; None also if it is yet to be created."""
+        if isinstance(found, NatsError):
+            return None if isinstance(found, StreamMissingError) else found
+        try:
+            check_leader(found)
+            await check_remote_stream(self._session, self._stream, self._subjects.stored)
+        except NatsError as error:
+            return error
+        return None
+
+    def _publishing(self, survey: _Survey) -> Iterator[Finding]:
+        """Check the publishing mode, and the flags and subjects that it needs."""
+        config, stored = self.config, self._subjects.stored
+        transform = None if config is None else SubjectTransform.of(config, stored)
+        moved_to = "" if transform is None else transform.destination
+        without_batches = survey.plan.refusal or self._may_not_add(config)
+        flags = () if survey.plan.refusal else BATCH_FLAGS
+        yield findings.publishing(
+            without_batches, require_fencing=self._settings.nats_require_fencing, moved_to=moved_to
+        )
+        yield findings.stream(
+            self._stream, survey.info, stored, flags=flags, may_add=not without_batches
+        )
+        yield from findings.declared_flags(config, () if without_batches else flags)
+        yield findings.subjects(stored, survey.overlapping, moved_to=moved_to)
+
+    async def _existing_stream(
+        self, info: StreamInfo, expected: StreamConfig, survey: _Survey, quota: Quota | None
+    ) -> Sequence[Finding]:
+        """Check the storage, the contents, the consumers and the buckets of the stream."""
+        found, as_expected = list[Finding](), replace(info, config=expected)
+        takes_batches = survey.plan.refusal is None and not self._lacks_for_batches(info.config)
         rejection = await self._probe_storage() if takes_batches else None
         has_full_disk = rejection is not None and rejection.code == BATCH_INCOMPLETE
         if rejection is not None and rejection.code in STORAGE_FULL:
-            self.findings.append(findings.problem("server storage", rejection))
-        self.findings += self._contents(replace(info, config=expected), has_full_disk=has_full_disk)
-        self.findings += await self._retention(info, expected, others, quota)
-        self.findings += await self._exposed_consumers(replace(info, config=expected))
-        self.findings += self._buckets(info, others)
+            found.append(findings.problem("server storage", rejection))
+        found += self._contents(as_expected, has_full_disk=has_full_disk)
+        found += await self._retention(info, expected, survey.others, quota)
+        found += await self._exposed_consumers(as_expected)
+        found += self._buckets(info, survey.others)
         if republishing := await check_republishing(
-            self._session, info.config, timeout_s=self._left_s()
+            self._session, info.config, timeout_s=self._requests.left_s()
         ):
             check = Check("NATS", "republish")
-            self.findings.append(
-                check.at(republishing.level, republishing.found, republishing.remedy)
-            )
+            found.append(check.at(republishing.level, republishing.found, republishing.remedy))
+        return found
 
     def _is_clustered(self, info: StreamInfo | None) -> bool | None:
         """Return whether JetStream is clustered, or None if that can't be determined."""
@@ -381,23 +413,27 @@ class _StreamChecks:
         if (notices := self._companions.notices) is not None:
             optional.append(NewStream(notices.stream, replicas, stream_config.NOTICES_BYTES))
         present = {config.name for config in others or ()}
-        buckets = (NewStream(it.stream, replicas, max_bytes) for it in self._companions.kv_buckets)
-        self.needed_streams += (it for it in buckets if it.name not in present)
-        self.optional_streams += (it for it in optional if it.name not in present)
+        buckets = (
+            NewStream(bucket.stream, replicas, max_bytes) for bucket in self._companions.kv_buckets
+        )
+        self.needed_streams += (new for new in buckets if new.name not in present)
+        self.optional_streams += (new for new in optional if new.name not in present)
 
     def _requires_size(self) -> bool:
         limits = () if self.account is None else _all_limits(self.account)
-        return any(each.get("max_bytes_required") for each in limits)
+        return any(tier.get("max_bytes_required") for tier in limits)
 
     def _kv_buckets(self) -> Iterator[WantedBucket]:
-        return filter(None, (WantedBucket.of(self._settings, it) for it in self.watched))
+        return filter(
+            None, (WantedBucket.of(self._settings, namespace) for namespace in self.watched)
+        )
 
     def _contents(self, found: StreamInfo, *, has_full_disk: bool) -> Iterator[Finding]:
         """Check the stream's storage, limits and duplicate window."""
         config, consumers = found.config, found.state.consumer_count
         of_account = () if self.account is None else _all_limits(self.account)
-        limits = [config.max_consumers, *(each.get("max_consumers", 0) for each in of_account)]
-        allowed = [it for it in limits if it > 0]
+        limits = [config.max_consumers, *(tier.get("max_consumers", 0) for tier in of_account)]
+        allowed = [limit for limit in limits if limit > 0]
         yield findings.storage(config, has_full_disk=has_full_disk)
         yield findings.limits(config, consumers=consumers)
         yield from findings.consumers(self._stream, consumers, limit=min(allowed, default=0))
@@ -414,13 +450,17 @@ class _StreamChecks:
                     StreamApi(self._session, stream=self._stream)
                 ).all()
         check = Check("NATS", "consumer filter")
-        exposures = [exposure_of(it.name, info.config) for it in listed if is_exposed(it, info)]
+        exposures = [
+            exposure_of(consumer.name, info.config)
+            for consumer in listed
+            if is_exposed(consumer, info)
+        ]
         return [check.warning(why.message, why.remedy, kind) for kind, why in exposures]
 
     async def cut_off_consumers(self, stream: str, record: StreamRecord) -> Sequence[Finding]:
         """Name the consumers of any stream that lose events or their order. Call it after `run`."""
         check, subject = Check("NATS", "cut off"), consumer_list(stream)
-        api = StreamApi(self._session, stream=stream, timeout_s=self._left_s())
+        api = StreamApi(self._session, stream=stream, timeout_s=self._requests.left_s())
         search, found = CutOffSearch(api, self._settings, record), list[Finding]()
         may_list = (denied := self._denied([subject])) is not None and not denied
         with self._examining(check.name, f"the consumers of stream {stream}"):
@@ -428,12 +468,12 @@ class _StreamChecks:
                 listed, _ = await ConsumerLister(api).all() if may_list else ((), ())
                 if may_list or stream in self._settings.streams:
                     order, lost = Check("NATS", "order"), await search.lost_orders(listed)
-                    found += (order.warning(it.message, it.remedy) for it in lost)
+                    found += (order.warning(why.message, why.remedy) for why in lost)
             except StreamMissingError:
                 return []
             if may_list:
                 reasons, kind = (await search.find(listed)).values(), Kind.CONSUMER_CUT_OFF
-                return [*found, *(check.warning(it.message, it.remedy, kind) for it in reasons)]
+                return [*found, *(check.warning(why.message, why.remedy, kind) for why in reasons)]
         if not record.left_at_s:
             return found
         keys = format_names(sorted(map(self._settings.key_of, record.left_at_s)))
@@ -459,20 +499,23 @@ class _StreamChecks:
         infos = {other.config.name: other for other in others}
         has_keys = self._stream in self._settings.streams_with_buckets
         kept = [(info, self._wanted)]
-        wanted = {it.stream: it.retention(expected) for it in self._companions.all()}
-        kept += ((infos[name], it) for name, it in wanted.items() if name in infos)
+        wanted = {
+            companion.stream: companion.retention(expected) for companion in self._companions.all()
+        }
+        kept += ((infos[name], own) for name, own in wanted.items() if name in infos)
         found: list[Finding] = []
         if (payloads := infos.get(self._payload_stream)) is not None:
             # A bucket that remains from another NATS_OVERSIZE keeps its limits.
             limits = retention.applied(payloads, wanted.get(self._payload_stream, Retention()))
             found += findings.payload_limits(expected, limits, has_keys=has_keys)
         self._note_changed_streams(kept)
-        differences = [it for each in kept for it in retention.differences(*each)]
+        differences = [*chain.from_iterable(starmap(retention.differences, kept))]
         denied = {
-            it.stream: self._denied([f"$JS.API.STREAM.UPDATE.{it.stream}"]) for it in differences
+            difference.stream: self._denied([f"$JS.API.STREAM.UPDATE.{difference.stream}"])
+            for difference in differences
         }
         found += findings.retention_differences(differences, denied)
-        api = StreamApi(self._session, stream=self._stream, timeout_s=self._left_s())
+        api = StreamApi(self._session, stream=self._stream, timeout_s=self._requests.left_s())
         with self._examining("usage", f"the usage of stream {self._stream}", within_s=math.inf):
             oldest_at_s = await oldest_event_at_s(MessageLookup(api, is_optional=True), info)
             age_s = None if oldest_at_s is None else max(info.broker_time_s - oldest_at_s, 0)
@@ -506,20 +549,20 @@ class _StreamChecks:
         """
         return stream_config.amended_config(config, self._subjects.stored[:-1]) is not None
 
-    async def _streams(self, page: _Answer | NatsError) -> Sequence[StreamInfo]:
+    async def _streams(self, page: Answer | NatsError) -> Sequence[StreamInfo]:
         """Return the info of all streams. `page` is the first page of the STREAM.LIST response.
 
         If this user may not list streams, only the payload bucket is found.
         """
         if isinstance(page, NatsError) and self.keeps_payloads:
-            (bucket,) = await self._ask_all([(f"$JS.API.STREAM.INFO.{self._payload_stream}", b"")])
+            (bucket,) = await self._ask_all((f"$JS.API.STREAM.INFO.{self._payload_stream}", b""))
             return [] if isinstance(bucket, NatsError) else [StreamInfo.of(bucket)]
         found: list[StreamInfo] = []
         while not isinstance(page, NatsError) and (streams := page.get("streams")):
             found += map(StreamInfo.of, streams)
             if len(found) >= page["total"]:
                 break
-            (page,) = await self._ask_all([(STREAM_LIST, to_json({"offset": len(found)}))])
+            (page,) = await self._ask_all((STREAM_LIST, to_json({"offset": len(found)})))
         return found
 
     def _buckets(self, events: StreamInfo, others: Sequence[StreamInfo]) -> Sequence[Finding]:
@@ -566,7 +609,7 @@ class _StreamChecks:
         found: dict[Namespace, StreamPosition | NatsError | None] = dict.fromkeys(
             self.watched, not_read
         )
-        timeout_s = self._left_s()
+        timeout_s = self._requests.left_s()
         api = StreamApi(self._session, stream=self._stream, timeout_s=timeout_s)
         # A running connector may publish to these subjects, but a single read is unlikely to race
         # with a new event. `is_exclusive` avoids creating a consumer for each collection.
@@ -587,7 +630,9 @@ class _StreamChecks:
         async with trio.open_nursery() as nursery:
             for namespace in self.watched:
                 nursery.start_soon(read, namespace)
-        return {it: position for it, position in found.items() if position is not None}
+        return {
+            namespace: position for namespace, position in found.items() if position is not None
+        }
 
     async def _probe_storage(self) -> NatsError | None:
         """Return why the server rejects an atomic batch. It checks its limits and its disk first.
@@ -601,58 +646,55 @@ class _StreamChecks:
         batch = {"Nats-Batch-Id": "mnc check", "Nats-Batch-Sequence": "1", "Nats-Batch-Commit": "1"}
         try:
             answer = await self._session.request(
-                subject, b"", timeout_s=self._left_s(), headers=batch | REFUSED
+                subject, b"", timeout_s=self._requests.left_s(), headers=batch | REFUSED
             )
             raise_error(parse_reply(answer.data), stream=self._stream)
         except NatsError as error:
-            self._note_if_unanswered("a test of the server's storage", error)
+            self._requests.note_if_unanswered("a test of the server's storage", error)
             return error
         return None
 
-    def _overlapping(self, names: Sequence[_Answer | NatsError]) -> Collection[str] | None:
+    def _overlapping(self, names: Sequence[Answer | NatsError]) -> Collection[str] | NatsError:
         others = set[str]()
         for answer in names:
             if isinstance(answer, NatsError):
-                return None
+                return answer
             others.update(answer.get("streams") or ())
         return others - {self._stream}
 
-    def _missing(
-        self, config: StreamConfig | None, others: Sequence[StreamInfo], *, is_listed: bool
-    ) -> Collection[str]:
+    def _missing(self, survey: _Survey) -> Collection[str]:
         """Return the names of the streams that `mnc serve` has to create.
 
         If streams can't be listed, the companions of an existing stream are assumed to exist,
         except for the payload bucket, which `_streams` has asked for.
         """
         companions = {self._payload_stream}
-        if is_listed or config is None:
-            companions = {it.stream for it in self._companions.all()}
-        missing = companions - {it.config.name for it in others}
-        return {*missing, self._stream} if config is None else missing
+        if survey.is_listed or survey.info is None:
+            companions = {companion.stream for companion in self._companions.all()}
+        missing = companions - {other.config.name for other in survey.others}
+        return {*missing, self._stream} if survey.info is None else missing
 
-    def _use(
-        self, info: StreamInfo | None, *, missing: Collection[str], has_markers: bool
-    ) -> StreamUse:
+    def _use(self, survey: _Survey) -> StreamUse:
+        info, has_markers = survey.info, not survey.plan.waits_for_upgrade
         settings, stream, wildcards = self._settings, self._stream, self._subjects.wildcards
-        keys = [settings.key_of(it) for it in self.watched]
+        keys = [settings.key_of(namespace) for namespace in self.watched]
         keys_or_any: Sequence[str | None] = keys or (None,)
         has_peers = settings.raft_cluster_size > 1 and stream == settings.nats_stream_name
         return StreamUse(
             stream=stream,
-            events=[self._subjects.of(it)[0] for it in keys] or wildcards,
-            markers=[marker_subject(stream, it) for it in keys_or_any] if has_markers else (),
-            dead_letters=[dead_letter_subject(stream, it) for it in keys_or_any],
+            events=[self._subjects.of(key)[0] for key in keys] or wildcards,
+            markers=[marker_subject(stream, key) for key in keys_or_any] if has_markers else (),
+            dead_letters=[dead_letter_subject(stream, key) for key in keys_or_any],
             has_collections=bool(keys),
             cluster=settings.raft_cluster_name if has_peers else None,
-            kv_buckets=sorted({it.name for it in self._kv_buckets()}),
+            kv_buckets=sorted({bucket.name for bucket in self._kv_buckets()}),
             has_payloads=self.keeps_payloads,
             has_notices=self._companions.notices is not None,
             has_sinks=stream in settings.streams_for_sinks,
             has_consumers=info is not None and info.state.consumer_count > 0,
             is_behind_leaf_node=self._session.is_remote,
             lacks_subjects=info is not None and not stream_config.takes(info.config, wildcards),
-            missing_streams=missing,
+            missing_streams=self._missing(survey),
         )
 
     @property
@@ -680,54 +722,14 @@ class _StreamChecks:
             remedy=f"permit this user to publish to {update}, or run: {command}",
         )
 
-    async def _ask_all(
-        self, questions: Sequence[tuple[str, bytes]]
-    ) -> Sequence[_Answer | NatsError]:
-        """Send requests at the same time; return the answers or errors in order."""
-        answers: dict[int, _Answer | NatsError] = {}
-
-        async def ask(number: int) -> None:
-            subject, payload = questions[number]
-            try:
-                answer = await self._session.request(
-                    subject,
-                    payload,
-                    timeout_s=self._left_s(),
-                    accepts=self._is_of_our_server if subject == USER_INFO else None,
-                )
-                answers[number] = reply = parse_reply(answer.data)
-                if subject != USER_INFO:  # even an error reply to it describes the server
-                    raise_error(reply, stream=self._stream)
-            except NatsError as error:
-                answers[number] = error
-                self._note_if_unanswered(subject, error)
-
-        await for_each(range(len(questions)), ask)
-        return [answers[number] for number in range(len(questions))]
-
-    def _is_of_our_server(self, answer: Msg) -> bool:
-        """Return whether an answer to $SYS.REQ.USER.INFO comes from the connected server.
-
-        If that server is a leaf node, its hub answers too, but describes the user of the leaf
-        node's connection instead of ours.
-        """
-        try:
-            return bool(from_json(answer.data)["server"]["id"] == self._session.server_id)
-        except (KeyError, NatsError, TypeError, ValueError):
-            return True  # an error answer, which names no server
-
-    def _note_if_unanswered(self, request: str, error: NatsError) -> None:
-        if isinstance(error, OutcomeUnknownError):
-            self._omissions.add(Check("NATS", "requests"), f"the answer to {request}")
+    async def _ask_all(self, *questions: tuple[str, bytes]) -> Sequence[Answer | NatsError]:
+        return await self._requests.ask_all(questions, stream=self._stream)
 
     def _examining(
         self, check: str, what: str, *, within_s: float | None = None
     ) -> AbstractContextManager[None]:
-        until = trio.current_time() + (within_s or self._left_s())
+        until = trio.current_time() + (within_s or self._requests.left_s())
         return self._omissions.examining(Check("NATS", check), what, until=until)
-
-    def _left_s(self) -> float:
-        return max(self._deadline - trio.current_time(), _ANSWER_MIN_S)
 
 
 def copies_of(stream: str, configs: Iterable[StreamConfig]) -> Mapping[str, bool]:
@@ -742,14 +744,16 @@ def copies_of(stream: str, configs: Iterable[StreamConfig]) -> Mapping[str, bool
         for origin in (config.mirror, *config.sources):
             if origin is None or origin.name != stream or origin.is_external:
                 continue
-            filters = [it.source for it in origin.subject_transforms] or [origin.filter_subject]
-            collects = any(overlap(each, markers) for each in filters)
+            filters = [transform.source for transform in origin.subject_transforms] or [
+                origin.filter_subject
+            ]
+            collects = any(overlap(pattern, markers) for pattern in filters)
             collects &= not config.allow_rollup_hdrs
             copies[config.name] = copies.get(config.name, False) or collects
     return copies
 
 
-def _all_limits(info: _Answer) -> Sequence[_Answer]:
+def _all_limits(info: Answer) -> Sequence[Answer]:
     """Return an account's limits, including those of its tiers (R1, R3 and so on)."""
     return [info["limits"], *(tier["limits"] for tier in (info.get("tiers") or {}).values())]
 

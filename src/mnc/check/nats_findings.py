@@ -136,15 +136,14 @@ def takeovers(buckets: Iterable[WantedBucket], streams: Iterable[StreamInfo]) ->
 
 
 def subjects(
-    subjects: Sequence[str], overlapping: Collection[str] | None, *, moved_to: str = ""
+    subjects: Sequence[str], overlapping: Collection[str] | NatsError, *, moved_to: str = ""
 ) -> Finding:
     """Check that no other stream listens on the `subjects`."""
     check = Check("NATS", "subjects")
     shown = ", ".join(subjects)
-    if overlapping is None:
-        return check.unknown(
-            "this user lacks the permission to look for overlapping streams, or no answer came"
-        )
+    if isinstance(overlapping, NatsError):
+        found = f"overlapping streams can't be looked for: {overlapping.message}"
+        return check.unknown(found, overlapping.remedy)
     if overlapping:
         return check.problem(
             f"{shown} overlap with those of stream {', '.join(sorted(overlapping))}",

@@ -118,3 +118,12 @@ def test_check_names_each_documented_publish_permission_when_only_that_one_is_mi
         }
         _, said = check(without=[subject], **features.get(subject, _FEATURES))
         assert re.search(re.escape(subject).replace(r"\*", r"\S+"), " ".join(said.values()))
+
+
+def test_a_denied_request_is_not_blamed_on_the_timeout(settings, server):
+    """The command asks for the names once per subject, and NATS doesn't say which it denied."""
+    reload(server, _users({"publish": {"deny": ["$JS.API.STREAM.NAMES"]}}))
+    checked = run_check(settings | {"NATS_SERVER_URL": login(server.url, "mnc")}, "--json")
+    findings = {finding["check"]: finding for finding in json.loads(checked.stdout)["findings"]}
+    assert "NATS denies publishing to $JS.API.STREAM.NAMES" in findings["subjects"]["found"]
+    assert "the answer to $JS.API.STREAM.NAMES" not in checked.stdout

@@ -56,7 +56,7 @@ def _payload_limits(events, payloads):
         (_stream(sealed=True), "problem", "cs is sealed"),
         (_stream(subjects=["other"]), "warning", "cs wasn't created by mnc"),
         (findings.subjects(["cs.>"], [], moved_to="x.>"), "ok", "consumers find events at x.>"),
-        (findings.subjects(["cs.>"], None), "unknown", ""),
+        (findings.subjects(["cs.>"], NatsRefusedError("denied")), "unknown", "denied"),
         (findings.subjects(["cs.>"], {"b", "a"}), "problem", "those of stream a, b"),
         (_replicas(_config(), is_clustered=False), "ok", "1"),
         (_replicas(_config(num_replicas=3)), "ok", "3"),
