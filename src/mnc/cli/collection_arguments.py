@@ -48,11 +48,18 @@ def expand_globs(settings: Settings, arguments: Sequence[str]) -> Sequence[str]:
     A collection with exactly that name takes precedence, and exclusions apply to every glob.
     Raises UsageError for a glob without a match, and SourceError or CheckpointError.
     """
-    return trio.run(_expand, settings, arguments) if any(map(is_glob, arguments)) else arguments
+    return [name for names in expand_each(settings, arguments) for name in names]
 
 
-async def _expand(settings: Settings, arguments: Sequence[str]) -> Sequence[str]:
-    mongo, names = MongoConnection.of(settings, app_name="mnc"), list[str]()
+def expand_each(settings: Settings, arguments: Sequence[str]) -> Sequence[Sequence[str]]:
+    """Like `expand_globs`, but return the collections of each name or glob separately."""
+    if any(map(is_glob, arguments)):
+        return trio.run(_expand, settings, arguments)
+    return [[name] for name in arguments]
+
+
+async def _expand(settings: Settings, arguments: Sequence[str]) -> Sequence[Sequence[str]]:
+    mongo, names = MongoConnection.of(settings, app_name="mnc"), list[Sequence[str]]()
     store = MongoCheckpointStore(
         mongo, collection=settings.mongo_resume_tokens_collection, stream_of=settings.stream_of
     )
@@ -63,7 +70,7 @@ async def _expand(settings: Settings, arguments: Sequence[str]) -> Sequence[str]
         literal = settings.namespace_of(argument)
         is_name = not is_glob(argument) or literal in known
         if is_name or not (is_glob(literal.database) or await _unknown(settings, [literal])):
-            names.append(argument)
+            names.append([argument])
             continue
         try:
             glob = Selections.of(
@@ -73,7 +80,7 @@ async def _expand(settings: Settings, arguments: Sequence[str]) -> Sequence[str]
             raise click.UsageError(str(error)) from None
         if not (found := [it for it in known if glob.wants(it) and settings.selections.wants(it)]):
             raise click.UsageError(f"{argument!r} is a glob that matches no watched collection")
-        names += map(settings.key_of, sorted(found))
+        names.append([*map(settings.key_of, sorted(found))])
     return names
 
 

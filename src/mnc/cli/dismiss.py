@@ -1,17 +1,18 @@
 """`mnc dismiss`: stop reporting losses that no snapshot is going to repair, or fields."""
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 
 import click
 import trio
 
-from mnc.cli.collection_arguments import expand_globs, named_collections
+from mnc.cli.collection_arguments import expand_each, named_collections
 from mnc.cli.command_settings import SETTINGS_HELP, command_settings
 from mnc.cli.output import print_json, print_line, tell
 from mnc.config import Settings
 from mnc.json_text import to_json
 from mnc.model import DISCOVERY_NAME, Namespace
-from mnc.mongo.checkpoints.field_records import MongoFieldRecords
+from mnc.mongo.checkpoints.field_records import MongoFieldRecords, StoredFields
 from mnc.mongo.checkpoints.losses import Loss, MongoLosses
 from mnc.mongo.connection.client import MongoConnection
 from mnc.mongo.filters.record import FieldKey
@@ -53,8 +54,9 @@ def dismiss(
     `mnc snapshot` instead.
 
     With --fields, accept the fields that `filter_ineffective` reports as absent, vanished or of
-    another type. Such a field is never reported again for that collection and setting, even after a
-    real rename. Other problems can't be dismissed, and end with their cause.
+    another type. A glob accepts the fields that are reported for any of its collections for all of
+    them. Such a field is never reported again for that collection and setting, even after a real
+    rename. Other problems can't be dismissed, and end with their cause.
     """
     if fields:
         if worker or discovery or everything == bool(collections):
@@ -118,8 +120,8 @@ async def _dismiss(
 
 def _dismiss_fields(settings: Settings, arguments: Sequence[str], *, as_json: bool) -> None:
     """Dismiss the reports of some collections; of all if there are no `arguments`."""
-    named = named_collections(settings, expand_globs(settings, arguments)) if arguments else ()
-    dismissed = trio.run(_store_dismissals, settings, frozenset(named))
+    groups = [named_collections(settings, names) for names in expand_each(settings, arguments)]
+    dismissed = trio.run(_store_dismissals, settings, groups)
     code = Kind.FILTER_INEFFECTIVE.code
     for namespace in sorted(dismissed):
         for setting, path in dismissed[namespace]:
@@ -129,9 +131,8 @@ def _dismiss_fields(settings: Settings, arguments: Sequence[str], *, as_json: bo
             else:
                 key = settings.key_of(namespace)
                 print_line(f"{key}: dismissed {code} for the field {path} of {setting}")
-    quiet = [
-        key for it in named if it not in dismissed and (key := settings.key_of(it)) in arguments
-    ]
+    unchanged = {namespace for group in groups for namespace in group} - dismissed.keys()
+    quiet = [key for key in map(settings.key_of, sorted(unchanged)) if key in arguments]
     for key in quiet:
         tell(f"{key} has no report about a field; `mnc status` lists the problems")
     if not (dismissed or quiet):
@@ -139,15 +140,27 @@ def _dismiss_fields(settings: Settings, arguments: Sequence[str], *, as_json: bo
 
 
 async def _store_dismissals(
-    settings: Settings, named: Collection[Namespace]
+    settings: Settings, groups: Sequence[Collection[Namespace]]
 ) -> Mapping[Namespace, Sequence[FieldKey]]:
+    """Without `groups`, dismiss each watched collection's own reports."""
     mongo = MongoConnection.of(settings, app_name="mnc")
-    store, chosen = MongoFieldRecords(mongo, settings), {}
-    for namespace, (record, dismissed) in (await store.read_reported()).items():
-        is_chosen = namespace in named if named else settings.selections.wants(namespace)
-        fields = {(it.setting, path) for it in record.reports for path in it.paths} - dismissed
-        if is_chosen and fields:
-            chosen[namespace] = sorted(fields)
+    store = MongoFieldRecords(mongo, settings)
+    stored = await store.read_reported()
+    each_alone = ([namespace] for namespace in stored if settings.selections.wants(namespace))
+    chosen = fields_to_dismiss(groups or each_alone, stored)
     await store.dismiss(chosen)
     await mongo.close()
     return chosen
+
+
+def fields_to_dismiss(
+    groups: Iterable[Collection[Namespace]], stored: Mapping[Namespace, StoredFields]
+) -> Mapping[Namespace, Sequence[FieldKey]]:
+    """Return each collection's new dismissals: the fields that are reported in its groups."""
+    chosen = defaultdict[Namespace, set[FieldKey]](set)
+    for group in groups:
+        known = {namespace: stored.get(namespace, StoredFields()) for namespace in group}
+        reported = set[FieldKey]().union(*(fields.reported for fields in known.values()))
+        for namespace, fields in known.items():
+            chosen[namespace] |= reported - fields.dismissed
+    return {namespace: sorted(keys) for namespace, keys in chosen.items() if keys}

@@ -58,6 +58,7 @@ def unknowns(settings, monkeypatch):
         (servers, "instance_findings", "what the running instances report"),
         (servers, "_probe_oplog", "whether the oplog reaches the positions"),
         (servers, "read_records", "whether the settings cut off consumers"),
+        (filters.MongoFieldRecords, "read_reported", "the stored reports about fields"),
         (filters, "find_exclusion_mistakes", "the exclusions of collections"),
         (filters, "find_absent_paths", "whether the documents have the fields"),
         (nats.ConsumerLister, "all", "the consumers of stream"),

@@ -48,7 +48,7 @@ def test_a_rename_during_a_deploy_is_reported_until_it_is_dismissed(deploy, tmp_
     connector = deployment.start_ready()
     reports = _wait_for_reports(connector, *names)
     assert "which now have taxId" in reports["users"]
-    assert "`mnc dismiss users --fields`" in reports["users"]
+    assert "`mnc dismiss COLLECTION --fields`" in reports["users"]
     assert CANARY not in str([*deployment.db.cs_resume_tokens.find()])
 
     assert deployment.run("dismiss", "users").stdout == ""  # without the option, only losses

@@ -32,7 +32,6 @@ from mnc.mongo.filters.record import (
     FILTERS,
     FieldKey,
     FieldRecord,
-    Report,
     fingerprint,
     is_dismissed,
 )
@@ -202,17 +201,7 @@ class CollectionProbe:
             if newest.documents:  # otherwise only the query was examined
                 self._missing = {it.setting for it in misses}
                 self._proven |= {it.setting for it in self._misfits} - self._missing
-            self._misfits = [
-                Report(
-                    it.setting,
-                    it.paths,
-                    it.message("the collection"),
-                    "sample",
-                    fingerprint(self._own, it.setting),
-                )
-                for it in misses
-                if it.cause
-            ]
+            self._misfits = [miss.report(self._own) for miss in misses if miss.cause]
         return has_news
 
 

@@ -28,7 +28,7 @@ from mnc.mongo.filters.expectations import (
     without_unmet,
 )
 from mnc.mongo.filters.pipeline import adapted_stages
-from mnc.mongo.filters.record import ALLOW_LIST, remedy
+from mnc.mongo.filters.record import ALLOW_LIST, UNNAMED, Report, fingerprint
 from mnc.mongo.filters.sample import Sample
 
 _MAX_EXPECTATIONS: Final = 20
@@ -55,11 +55,14 @@ class Miss(NamedTuple):
         what = self.what.format(collections)
         return f"{what}, because {self.cause}" if self.cause else what
 
-    def reason(self, keys: Sequence[str]) -> Reason:
-        """Return the text for the collections with these keys, with a remedy."""
-        example = keys[0] if len(keys) == 1 else "COLLECTION"
-        advice = remedy(self.setting, "sample", example) if self.cause else _IF_NO_MATCH
-        return Reason(self.message(format_names(keys)), advice)
+    def report(self, own: CollectionSettings) -> Report:
+        """Return the report of a miss that has a cause."""
+        message = self.message(UNNAMED)
+        return Report(self.setting, self.paths, message, "sample", fingerprint(own, self.setting))
+
+    def hint(self, keys: Sequence[str]) -> Reason:
+        """Return the text of a miss without a cause, for the collections with these keys."""
+        return Reason(self.message(format_names(keys)), _IF_NO_MATCH)
 
 
 def examined_filters(own: CollectionSettings) -> Collection[str]:

@@ -20,6 +20,9 @@ FILTERS: Final = ("MONGO_QUERY", "MONGO_PIPELINE")
 
 ALLOW_LIST: Final = "MONGO_INCLUDE_FIELDS"
 
+UNNAMED: Final = "the collection"
+"""What the report of a miss calls its collection."""
+
 _DIGEST_BYTES: Final = 4
 
 FieldKey = tuple[str, str]
@@ -74,9 +77,18 @@ class Report(NamedTuple):
     fingerprint: str
     """The `fingerprint` of the setting that was examined."""
 
-    def reason(self, collection: str) -> Reason:
-        """Return the message with both remedies. `collection` is the collection's key."""
-        return Reason(self.message, remedy(self.setting, self.basis, collection))
+    def reason(self, argument: str = "COLLECTION") -> Reason:
+        """Return the message with both remedies. `argument` is that of `mnc dismiss`.
+
+        With the default, collections with the same report have the same text, and are one problem.
+        """
+        return Reason(self.message, _remedy(self.setting, self.basis, argument))
+
+    def message_for(self, collections: str) -> str:
+        """Return the message with the names of the collections that have this report."""
+        if self.basis == "sample":
+            return self.message.replace(UNNAMED, collections, 1)
+        return f"{collections}: {self.message}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,7 +120,7 @@ def fingerprint(own: CollectionSettings, setting: str) -> str:
     return _digest(text, size_bytes=8).hex()
 
 
-def remedy(setting: str, basis: Basis, collection: str) -> str:
+def _remedy(setting: str, basis: Basis, collection: str) -> str:
     """Return how to correct a setting, and how to dismiss its report instead."""
     dismiss = f"run `mnc dismiss {collection_argument(collection)} --fields`"
     if collection.startswith("-"):  # no option may follow `--`

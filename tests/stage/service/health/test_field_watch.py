@@ -152,3 +152,12 @@ async def test_a_record_that_cannot_be_read_is_not_replaced(checkpoints):
     async with _watching(checkpoints, users=None) as instance:
         await trio.sleep(60)
         assert (instance.reported(), instance.probes["users"] > 0) == ([], True)
+
+
+@virtual_time
+async def test_the_same_report_has_the_same_text_in_every_collection(checkpoints):
+    """Otherwise one misspelt query would be a separate problem for each tenant."""
+    async with _watching(checkpoints, **dict.fromkeys(_NAMES[:3])) as instance:
+        await trio.sleep(60)
+        reasons = [problem.reason for problem in instance.lanes.warnings()]
+    assert (len(reasons), len({*reasons})) == (3, 1)
