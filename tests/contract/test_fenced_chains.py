@@ -21,6 +21,7 @@ from mnc.errors import FenceLostError, NatsError, PartialWriteError, StreamFullE
 pytestmark = on_fake_server_too
 
 _EVENTS = 400
+_WEEK_NS = 7 * 86_400 * 10**9
 
 
 @pytest.fixture
@@ -59,6 +60,34 @@ async def test_a_publisher_avoids_atomic_batches_by_sending_large_events_a_few_a
     await publisher.publish(_padded(batch_of(jetstream, 1, 2, 3, 4, 5).events, to_bytes=400_000))
     assert not any(await _batched(jetstream))
     assert await numbers_of(jetstream) == [1, 2, 3, 4, 5]
+
+
+@pytest.mark.parametrize(
+    ("limits", "is_atomic"),
+    [
+        ({"max_age": _WEEK_NS}, False),
+        ({"max_age": _WEEK_NS, "max_bytes": 64_050_000}, True),
+        ({"max_age": _WEEK_NS, "max_msgs": 64_050}, True),
+        ({"max_bytes": 64_050_000}, False),
+    ],
+    ids=str,
+)
+async def test_a_stream_with_a_maximum_age_gets_chains_until_it_is_nearly_full(
+    jetstream, limits, is_atomic
+):
+    """The events of a chain that breaks in a full stream could expire before a marker fits.
+
+    The first batch takes the stream to within 64 MB, or 64,000 messages, of its limit.
+    """
+    port = jetstream.port
+    await jetstream.amend(limits)
+    await port.ensure()
+    await port.estimator.read(max_age_s=0)
+    first = batch_of(jetstream, *range(1, 100))
+    fence = await port.publish(replace(first, events=_padded(first.events, to_bytes=1000)))
+    await port.publish(batch_of(jetstream, 100, 101, fence=fence))
+    batched = await _batched(jetstream)
+    assert (any(batched[:99]), batched[-3:]) == (False, [is_atomic] * 3)
 
 
 def _padded(events, *, to_bytes):

@@ -1,10 +1,11 @@
 """No event is lost or duplicated when storage fills up, events expire, and NATS is killed."""
 
 import pytest
+from tests.support.checklist import ATOMIC_BATCHES
 from tests.support.jetstream import ask_jetstream, count_events, last_of_subject
 from tests.support.live_consumer import LiveConsumer
 from tests.support.nats_cluster import NODES, NatsCluster
-from tests.support.servers import reload
+from tests.support.servers import limited_account, reload
 from tests.support.soak import variants
 from tests.support.waiting import wait_until
 
@@ -12,18 +13,14 @@ pytestmark = pytest.mark.short_timers("retries")
 
 _LIMIT_BYTES = 2**20
 _COLLECTIONS = ["users", "movies", "orders"]
-
-
-def _account(max_bytes):
-    account = f"{{jetstream: {{max_file: {max_bytes}}}, users: [{{user: app, password: app}}]}}"
-    return f"accounts: {{APP: {account}}}\nno_auth_user: app\n"
+_ATOMIC_BATCHES = ATOMIC_BATCHES._replace(max_bytes=0).settings
 
 
 def _limit(kind, replicas):
     """Return the servers' configuration and the settings that allow `_LIMIT_BYTES` of events."""
     return {
         "stream": ("", {"NATS_STREAM_MAX_BYTES": str(_LIMIT_BYTES)}),
-        "account": (_account(replicas * _LIMIT_BYTES), {}),
+        "account": (limited_account(replicas * _LIMIT_BYTES), {}),
         "server": (f"jetstream: {{max_file_store: {_LIMIT_BYTES}}}\n", {}),
     }[kind]
 
@@ -135,9 +132,9 @@ def test_restarting_nats_at_the_account_storage_limit_loses_no_event(deploy, sta
     A restarted nats-server tries to complete a partly stored atomic batch. If it stored the small
     events and the marker but not the large events, mnc would resume after them and lose them.
     """
-    server = start_own_nats(extra_config=_account(_LIMIT_BYTES))
+    server = start_own_nats(extra_config=limited_account(_LIMIT_BYTES))
     deployment = deploy(
-        nats_server=server, collections=["users"], make_stream=False, NATS_STREAM_MAX_AGE="7d"
+        nats_server=server, collections=["users"], make_stream=False, **_ATOMIC_BATCHES
     )
     connector = deployment.start_ready()
     assert connector.terminate() == 0
@@ -146,8 +143,8 @@ def test_restarting_nats_at_the_account_storage_limit_loses_no_event(deploy, sta
     wait_until(lambda: server.has_logged("limits exceeded"), what="a full account")
     connector.kill()
     server.stop()
-    server = _restarted(server, start_own_nats, _account(_LIMIT_BYTES))
-    reload(server, _account(100 * _LIMIT_BYTES))
+    server = _restarted(server, start_own_nats, limited_account(_LIMIT_BYTES))
+    reload(server, limited_account(100 * _LIMIT_BYTES))
     deployment.start()
     deployment.finish(10)
 
@@ -161,7 +158,7 @@ def test_publishing_resumes_after_an_atomic_batch_failed_on_a_full_server(deploy
     limits = "limits: {batch: {max_inflight_per_stream: 1}}"
     server = start_own_nats(extra_config=f"jetstream: {{max_file_store: {_LIMIT_BYTES}, {limits}}}")
     deployment = deploy(
-        nats_server=server, collections=["users"], make_stream=False, NATS_STREAM_MAX_AGE="7d"
+        nats_server=server, collections=["users"], make_stream=False, **_ATOMIC_BATCHES
     )
     assert deployment.start_ready().terminate() == 0
     deployment.db.users.insert_many({"text": "x" * 10_000} for _ in range(150))

@@ -6,19 +6,27 @@ from functools import partial
 import pytest
 from tests.injection.faults import Throttle
 from tests.injection.proxy import nats_url, threaded
+from tests.support.checklist import ATOMIC_BATCHES, CHECKLIST
 from tests.support.soak import SOAK
 from tests.support.waiting import wait_until
 
 SEVERAL_BATCHES = 2500
 """JetStream takes 1,000 messages in an atomic batch."""
 
+with_chains_and_atomic_batches = pytest.mark.parametrize(
+    "retention", [CHECKLIST, ATOMIC_BATCHES], ids=["chains", "atomic"]
+)
+
 
 @pytest.mark.sample
+@with_chains_and_atomic_batches
 @pytest.mark.parametrize(("seed", "rounds"), [(1, 12), pytest.param(2, 300, marks=SOAK)])
-def test_killing_the_connector_at_random_moments_causes_no_loss_or_duplicates(deploy, seed, rounds):
+def test_killing_the_connector_at_random_moments_causes_no_loss_or_duplicates(
+    deploy, retention, seed, rounds
+):
     """SIGKILL may arrive while the connector is starting, catching up or idle."""
     rng = random.Random(seed)
-    deployment = deploy()
+    deployment = deploy(retention=retention)
     connector = deployment.start_ready()
     with deployment.writer(seed=seed) as writer:
         for _ in range(rounds):
@@ -57,11 +65,12 @@ def insert_in_a_transaction(deployment):
     return SEVERAL_BATCHES
 
 
+@with_chains_and_atomic_batches
 def test_a_kill_while_publishing_a_large_transaction_causes_no_loss_or_duplicates(
-    deploy, nats_server
+    deploy, nats_server, retention
 ):
     """All events of a transaction share one cluster time, yet mnc must resume between them."""
-    deployment = deploy(collections=("users",))
+    deployment = deploy(collections=("users",), retention=retention)
     deployment.start_ready().kill()
     events = 0
     interrupted = 0

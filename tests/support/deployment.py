@@ -7,6 +7,7 @@ from uuid import uuid4
 
 import pytest
 from pymongo import MongoClient
+from tests.support.checklist import CHECKLIST, UNLIMITED
 from tests.support.connector import ConnectorProcess
 from tests.support.forked import run_mnc
 from tests.support.jetstream import ask_jetstream, create_stream, delete_buckets, last_of_subject
@@ -151,15 +152,22 @@ def deploy(request, tmp_path, start_own_mongod, start_own_nats):
     """Make deployments on the session's servers, or on a test's own; they are gone afterwards.
 
     `settings` are the connectors', by their names. The stream exists already, with a duplicate
-    window of DUPLICATE_WINDOW_S, unless `make_stream` is False. In the soak test, the deployments
-    of fault tests get `bystanders`.
+    window of DUPLICATE_WINDOW_S, unless `make_stream` is False. In fault tests, its `retention` is
+    the production checklist's by default, and in the soak test, their deployments get `bystanders`.
     """
     del start_own_mongod, start_own_nats  # requested so that their servers outlive deployments
     deployments = []
+    usual_retention = CHECKLIST if "faults" in request.node.path.parts else UNLIMITED
     with ExitStack() as cleanup:
 
         def make(
-            *, mongod=None, nats_server=None, collections=COLLECTIONS, make_stream=True, **settings
+            *,
+            mongod=None,
+            nats_server=None,
+            collections=COLLECTIONS,
+            make_stream=True,
+            retention=usual_retention,
+            **settings,
         ):
             source = mongod or request.getfixturevalue("mongod")
             sink = nats_server or request.getfixturevalue("nats_server")
@@ -179,7 +187,12 @@ def deploy(request, tmp_path, start_own_mongod, start_own_nats):
                 cleanup.callback(ask_jetstream, sink.url, f"STREAM.DELETE.{deployment.stream}")
             cleanup.callback(deployment.kill)
             if make_stream:
-                create_stream(sink.url, deployment.stream, duplicate_window_s=DUPLICATE_WINDOW_S)
+                create_stream(
+                    sink.url,
+                    deployment.stream,
+                    duplicate_window_s=DUPLICATE_WINDOW_S,
+                    retention=retention,
+                )
             if collections and wants_bystanders(request.node):
                 cleanup.enter_context(beside_bystanders(request.node, deployment, tmp_path))
             return deployment

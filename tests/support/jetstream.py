@@ -7,6 +7,7 @@ import base64
 import json
 from datetime import UTC, datetime, timedelta
 
+from tests.support.checklist import UNLIMITED
 from tests.support.nats_reader import StoredMessage, read_stream, request
 from tests.support.waiting import wait_until
 
@@ -28,7 +29,7 @@ def bucket_keys(url, bucket):
     return {it.subject.rpartition(".")[2] for it in messages if "KV-Operation" not in it.headers}
 
 
-def create_stream(url, stream, *, duplicate_window_s=0.1, replicas=1):
+def create_stream(url, stream, *, duplicate_window_s=0.1, replicas=1, retention=UNLIMITED):
     """Create a stream for mnc with a duplicate window of `duplicate_window_s`.
 
     JetStream's minimum is 0.1. The flags for atomic batches are left for mnc to add.
@@ -42,6 +43,7 @@ def create_stream(url, stream, *, duplicate_window_s=0.1, replicas=1):
             "discard": "new",
             "num_replicas": replicas,
             "duplicate_window": round(duplicate_window_s * 1e9),
+            **retention.stream_fields,
         },
     )
     assert "error" not in answer, answer

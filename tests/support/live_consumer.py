@@ -49,6 +49,9 @@ class LiveConsumer:
         assert self._failure is None, self._failure
         return report
 
+    def wait_until_read(self, stream_seq):
+        wait_until(lambda: self._next_seq > stream_seq, what=f"message {stream_seq} to be read")
+
     def _run(self):
         while not self._stopped.wait(_PAUSE_S):
             try:

@@ -138,6 +138,12 @@ def has_ended(pid):
     return state == "Z"
 
 
+def limited_account(max_bytes):
+    """Return the configuration of a nats-server whose only account may store `max_bytes`."""
+    account = f"{{jetstream: {{max_file: {max_bytes}}}, users: [{{user: app, password: app}}]}}"
+    return f"accounts: {{APP: {account}}}\nno_auth_user: app\n"
+
+
 def reload(server, config):
     """Make a server reload its configuration with another `extra_config`, and wait for that."""
 

@@ -53,7 +53,7 @@ class Setup:
     """What stays the same during a sequence."""
 
     is_nats_cluster: bool = True
-    """A cluster gets atomic batches. A single server gets chains, unless events expire."""
+    """A cluster gets atomic batches. A single server gets chains, unless events expire soon."""
     max_age_s: int = 120
     """The stream's maximum age; 0 for none."""
     inflight_batches: int = 1

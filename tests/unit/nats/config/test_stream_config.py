@@ -156,7 +156,8 @@ def test_a_subject_transform_affects_events_if_its_source_overlaps_their_subject
         ({}, True),
         ({"storage": "memory"}, False),
         ({"retention": "workqueue"}, False),
-        ({"max_age": 10**9}, False),
+        ({"max_age": 86_399 * 10**9}, False),
+        ({"max_age": 86_400 * 10**9}, True),
     ],
     ids=str,
 )
@@ -167,8 +168,8 @@ def test_non_atomic_batches_are_used_only_on_a_single_server_with_durable_storag
 
     Atomic batches are slow there, so mnc sends ordinary messages. Other setups keep atomic batches:
 
-    - Work-queue retention or `max_age` could remove the last stored event, which mnc needs in order
-      to continue an interrupted non-atomic batch without duplicates.
+    - Work-queue retention or a short `max_age` could remove the last stored event, which mnc needs
+      in order to continue an interrupted non-atomic batch without duplicates.
     - In a NATS cluster, an interrupted non-atomic batch may stall a replica.
     - A memory stream would gain no speed.
     """
