@@ -29,6 +29,7 @@ from zlib import crc32
 import click
 from tests.support.aged import BLOCK_BYTES, SUBJECTS, Reads, create_quickly_aging_stream
 from tests.support.bystanders import PARTITIONED, PARTITIONS
+from tests.support.checklist import CHECKLIST
 from tests.support.cluster import Cluster
 from tests.support.deployment import Deployment
 from tests.support.jetstream import ask_jetstream, last_of_subject
@@ -189,7 +190,7 @@ def _new_stream() -> Iterator[_Stream]:
             mongo_uri=servers.mongod.uri,
             nats_url=servers.nats_server.url,
             collections=(_BUSY, *_QUIET),
-            settings={"NATS_STREAM_MAX_AGE": "7d", "NATS_SUBJECT": PARTITIONED},
+            settings=CHECKLIST._replace(max_bytes=0).settings | {"NATS_SUBJECT": PARTITIONED},
             folder=servers.folder,
         )
         create_quickly_aging_stream(deployment)

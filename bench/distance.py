@@ -22,6 +22,9 @@ _READ_BYTES = 256 * 1024
 @contextmanager
 def distant_port(port: int, *, round_trip_s: float) -> Iterator[int]:
     """Yield a local port that leads to `port`, with this round trip and no limit on bandwidth."""
+    if not round_trip_s:  # a proxy would only take CPU
+        yield port
+        return
     with socket.create_server((_HOST, 0)) as listener:
         proxy = multiprocessing.get_context("spawn").Process(
             target=_serve, args=(listener, port, round_trip_s / 2), daemon=True

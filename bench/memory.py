@@ -16,6 +16,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 
 import click
+from tests.support.checklist import Retention
 from tests.support.connector import ConnectorProcess
 from tests.support.waiting import wait_until
 
@@ -31,7 +32,8 @@ _LARGE = 100_000
 _MEDIUM = 10_000
 _SMALL_EVENTS = 100_000
 _OUTAGE_MB = 200
-_KEPT_S = 20.0
+_BRIEF_RETENTION = Retention(max_age_s=20, max_bytes=0)
+"""Keeps the stream small, however much the bench writes."""
 _TIMEOUT_S = 900.0
 _GIANT_TEXT = "x" * (16 * _MB)
 _GIANTS = 4
@@ -160,7 +162,8 @@ def measure_memory(
     """
     with fresh_servers() as servers:
         servers.environment = environment
-        servers.create_stream(max_age_s=_KEPT_S)
+        servers.retention = _BRIEF_RETENTION
+        servers.create_stream()
         began_at = time.monotonic()
         connector, events = scenario(servers, megabytes)
         connector.wait_for_log("service.started")

@@ -9,12 +9,14 @@ from __future__ import annotations
 
 import asyncio
 import math
+import random
 import sys
 import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import dataclass
+from functools import cache
 from typing import Any
 
 import bson
@@ -49,7 +51,10 @@ Seen = Sequence[tuple[int, float]]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Load:
-    """A number of documents per second, in evenly spaced calls."""
+    """A number of documents per second, in calls that arrive at random, like independent users.
+
+    Even spacing would flatter a connector whose work for one event just fits before the next.
+    """
 
     per_s: int
     seconds: float
@@ -77,7 +82,7 @@ class Load:
 
     def due_s(self, call: int) -> float:
         """Return when a call is due, in seconds from the beginning."""
-        return call * self.per_call / self.per_s
+        return _arrivals(self.calls)[call] * self.per_call / self.per_s
 
     @property
     def end_s(self) -> float:
@@ -90,6 +95,16 @@ class Load:
             raise ValueError(f"{self.documents - len(seen)} of {self.documents} weren't seen")
         dues = ((self.due_s((number - self.first) // self.per_call), at) for number, at in seen)
         return sorted(at - start_at - due_s for due_s, at in dues if due_s >= self.warm_up_s)
+
+
+@cache
+def _arrivals(calls: int) -> Sequence[float]:
+    """Return the times of a Poisson process in units of its mean gap, and then its end, `calls`.
+
+    They are seeded, so that every process and every connector has the same ones.
+    """
+    rng = random.Random(0)  # noqa: S311 - not for secrets
+    return [*sorted(rng.uniform(0, calls) for _ in range(calls)), calls]
 
 
 def write(ready: Ready, uri: str, collection: str, load: Load) -> Sequence[float]:
@@ -119,6 +134,7 @@ def call_on_time(ready: Ready, load: Load, send: Callable[[int], None]) -> Seque
             late_s.append(time.monotonic() - due_at)
             send(call)
 
+    load.due_s(0)  # draws the arrivals
     order(load.first)  # the first order takes a fifth of a second, and longer in each thread
     start_at = ready()
     with ThreadPoolExecutor(THREADS) as threads:

@@ -2,19 +2,21 @@
 
     python -m bench.peers [--debezium FOLDER] [--events 60000] [--rounds 3]
 
-The peers are the plain connector in Go (`bench/peer`, skipped without Go) and Debezium Server with
-its JetStream sink. FOLDER is the unpacked `debezium-server-dist` from Maven Central, which needs
-Java 21 or newer on PATH. Debezium runs with its defaults, and again tuned for latency and
-throughput.
+The peers are the minimal Go connector that we wrote for comparison (`bench/peer`, skipped without
+Go) and Debezium Server with its JetStream sink. FOLDER is the unpacked `debezium-server-dist` from
+Maven Central, which needs Java 21 or newer on PATH. Debezium runs with its defaults, and again
+tuned for latency and throughput.
 
 Each connector gets fresh servers. It first publishes a backlog, and its throughput is divided by
-that of a client that only reads the raw change stream. Then it publishes lone events. The
-connectors take turns, and the table shows the medians of the rounds.
+that of a client that only reads the raw change stream. Then it publishes lone events. The memory at
+rest is that of another process, which has only published one event. The connectors take turns, and
+the table shows the medians of the rounds.
 """
 
 from __future__ import annotations
 
 import tempfile
+import time
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
@@ -28,6 +30,7 @@ from bench.figures import RAW, percentile, print_medians, with_ratio_to_raw
 from bench.latency import measure_connector
 from bench.open_loop import Load
 from bench.peer_build import build_peer
+from bench.processes import rss_mb
 from bench.servers import STREAM, Servers, fresh_servers
 
 _Start = Callable[[], ConnectorProcess]
@@ -36,13 +39,15 @@ _Prepare = Callable[[Servers], _Start]
 
 _COLLECTION = "orders"
 _RAW_READS = 3
+_REST_S = 3
 _Figures = Sequence[float | None]
 
 _COLUMNS = {
     "events /s": "{:,.0f}",
     "relative to raw": "{:.3f}",
     "CPU µs": "{:,.0f}",
-    "peak RSS MB": "{:,.0f}",
+    "RSS MB: at rest": "{:,.0f}",
+    "peak": "{:,.0f}",
     "lone event: p50 ms": "{:.1f}",
     "p99 ms": "{:.1f}",
 }
@@ -99,9 +104,20 @@ def _measure(prepare: _Prepare, events: int) -> tuple[float, _Figures]:
     return raw_per_s, (
         drained.per_s,
         drained.cpu_us["connector"],
+        _rss_at_rest_mb(prepare),
         drained.peak_rss_mb,
         *(percentile(latencies_s, share) * 1000 for share in (0.5, 0.99)),
     )
+
+
+def _rss_at_rest_mb(prepare: _Prepare) -> float:
+    with fresh_servers() as servers:
+        servers.create_stream()
+        start = prepare(servers)
+        insert(servers.database, [_COLLECTION], 1)
+        drain(servers, start, events=1, keeps_running=True)
+        time.sleep(_REST_S)
+        return rss_mb(servers.connectors[-1].pid)
 
 
 def _prepare_mnc(servers: Servers) -> _Start:

@@ -12,6 +12,7 @@ from typing import Any
 from pymongo import MongoClient
 from pymongo.database import Database
 from tests.support.bystanders import Bystanders
+from tests.support.checklist import CHECKLIST
 from tests.support.connector import ConnectorProcess
 from tests.support.jetstream import ask_jetstream, create_stream
 from tests.support.nats_cluster import NODES, NatsCluster
@@ -48,6 +49,8 @@ class Servers:
         """A temporary folder for logs and Raft state."""
         self.environment: Mapping[str, str] = {}
         """Further variables for the next connectors, which may select another version of mnc."""
+        self.retention = CHECKLIST
+        """The retention of the next streams, whether a connector or the bench creates them."""
 
     @property
     def database(self) -> Database[dict[str, Any]]:
@@ -67,6 +70,7 @@ class Servers:
             "NATS_SERVER_URL": self.nats_server.url,
             "NATS_STREAM_NAME": STREAM,
             "MONGO_RESUME_TOKENS_COLLECTION": TOKENS,
+            **self.retention.settings,
             **self.environment,
         }
 
@@ -86,11 +90,26 @@ class Servers:
         self.connectors.append(connector)
         return connector
 
-    def cpu_meter(self, connector: ConnectorProcess) -> CpuMeter:
+    def start_instances(self, collections: Sequence[str], count: int) -> Sequence[ConnectorProcess]:
+        """Start `count` instances. They keep their disks when they are started again."""
+        if count == 1:
+            return [self.start(collections)]
+        return [
+            self.start(
+                collections,
+                RAFT_CLUSTER_SIZE=str(count),
+                RAFT_CLUSTER_NAME="bench",
+                RAFT_NODE_NAME=f"mnc-{number}",
+                RAFT_LOG_PATH=str(self.folder / f"raft-{number}"),
+            )
+            for number in range(count)
+        ]
+
+    def cpu_meter(self, *instances: ConnectorProcess) -> CpuMeter:
         """Return a meter for the CPU of a connector and of each server."""
         return CpuMeter(
             {
-                "connector": [connector.pid],
+                "connector": [instance.pid for instance in instances],
                 "mongod": [self.mongod.pid],
                 "nats-server": [self.nats_server.pid],
             }
@@ -103,8 +122,8 @@ class Servers:
             bystanders.wait_ready()
             yield
 
-    def create_stream(self, *, max_age_s: float = 0) -> None:
-        """Create the stream. It keeps its messages for `max_age_s` seconds; 0 means for ever."""
+    def create_stream(self) -> None:
+        """Create the stream."""
         ask_jetstream(
             self.nats_server.url,
             f"STREAM.CREATE.{STREAM}",
@@ -112,7 +131,7 @@ class Servers:
                 "name": STREAM,
                 "subjects": [f"{STREAM}.*.*.*"],
                 "discard": "new",
-                "max_age": round(max_age_s * 1e9),
+                **self.retention.stream_fields,
             },
         )
 
@@ -130,11 +149,11 @@ class Servers:
 
 
 @contextmanager
-def fresh_servers(*, nats_config: str = "") -> Iterator[Servers]:
+def fresh_servers(*, nats_config: str = "", mongod_args: Sequence[str] = ()) -> Iterator[Servers]:
     """Run servers with temporary folders. `nats_config` is the configuration of nats-server."""
     with ExitStack() as cleanup:
         folder = Path(cleanup.enter_context(tempfile.TemporaryDirectory(prefix="mnc-bench-")))
-        mongod = start_mongod(folder / "mongod", oplog_size_mb=_OPLOG_MB)
+        mongod = start_mongod(folder / "mongod", oplog_size_mb=_OPLOG_MB, extra_args=mongod_args)
         cleanup.callback(mongod.kill)
         nats_server = start_nats_server(folder / "nats", extra_config=nats_config)
         cleanup.callback(nats_server.kill)
@@ -166,11 +185,11 @@ class ReplicatedServers(Servers):
             "NATS_SERVER_URL": self._distant_nats_url,
         }
 
-    def cpu_meter(self, connector: ConnectorProcess) -> CpuMeter:
+    def cpu_meter(self, *instances: ConnectorProcess) -> CpuMeter:
         """Return a meter for the CPU of a connector, the mongod, and all NATS servers together."""
         return CpuMeter(
             {
-                "connector": [connector.pid],
+                "connector": [instance.pid for instance in instances],
                 "mongod": [self.mongod.pid],
                 "nats-server": [self.cluster.server(name).pid for name in NODES],
             }
@@ -183,6 +202,7 @@ class ReplicatedServers(Servers):
             stream,
             duplicate_window_s=_DUPLICATE_WINDOW_S,
             replicas=len(NODES),
+            retention=self.retention,
         )
         self.cluster.wait_replicated(stream)
         self.cluster.lead(stream, NODES[0])

@@ -86,10 +86,8 @@ def main(
 def _measure(size: int, count: int, databases: int, rest_s: float) -> Sequence[float]:
     """Return the figures for `_COLUMNS`."""
     with fresh_servers() as servers:
-        entries = [f"c{index}" for index in range(count)]
-        if databases:
-            _create(servers, count, databases)
-            entries = ["tenant_*.*"]
+        _create(servers, count, databases)
+        entries = ["tenant_*.*"] if databases else [f"c{index}" for index in range(count)]
         first, when_new = _start(servers, entries, size, count)
         for instance in first:
             instance.terminate()
@@ -98,39 +96,21 @@ def _measure(size: int, count: int, databases: int, rest_s: float) -> Sequence[f
 
 
 def _create(servers: Servers, count: int, databases: int) -> None:
-    """Create `count` collections, spread over databases."""
+    """Create `count` collections, in the watched database or spread over `databases`."""
 
     def create(index: int) -> None:
-        name = f"tenant_{index % databases}"
-        servers.client[name].create_collection(f"c{index // databases}")
+        name = f"tenant_{index % databases}" if databases else servers.database.name
+        servers.client[name].create_collection(f"c{index // (databases or 1)}")
 
     with ThreadPoolExecutor(8) as threads:
         list(threads.map(create, range(count)))
-
-
-def _start_instances(
-    servers: Servers, collections: Sequence[str], count: int
-) -> Sequence[ConnectorProcess]:
-    """Start `count` instances. They keep their disks when they are started again."""
-    if count == 1:
-        return [servers.start(collections)]
-    return [
-        servers.start(
-            collections,
-            RAFT_CLUSTER_SIZE=str(count),
-            RAFT_CLUSTER_NAME="bench",
-            RAFT_NODE_NAME=f"mnc-{number}",
-            RAFT_LOG_PATH=str(servers.folder / f"raft-{number}"),
-        )
-        for number in range(count)
-    ]
 
 
 def _start(
     servers: Servers, entries: Sequence[str], size: int, count: int
 ) -> tuple[Sequence[ConnectorProcess], Sequence[float]]:
     """Start instances, wait until they capture everything, and return them with their times."""
-    instances = _start_instances(servers, entries, size)
+    instances = servers.start_instances(entries, size)
 
     def captured() -> dict[str, datetime]:
         """Return when each collection was first captured."""

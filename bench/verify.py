@@ -22,6 +22,7 @@ from bench.servers import fresh_servers
 
 _COLLECTION = "orders"
 _SNAPSHOT_S = 3600.0
+_MAX_MESSAGE_BYTES = 4000
 
 
 @click.command()
@@ -29,6 +30,7 @@ _SNAPSHOT_S = 3600.0
 def main(*, documents: int) -> None:
     """Print how long a verification takes, and what it costs."""
     with fresh_servers() as servers:
+        servers.retention = servers.retention._replace(max_bytes=documents * _MAX_MESSAGE_BYTES)
         insert(servers.database, [_COLLECTION], documents)
         connector = servers.start([_COLLECTION], MONGO_SNAPSHOT="initial")
         click.echo("taking a snapshot ...", err=True)

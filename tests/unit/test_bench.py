@@ -4,6 +4,7 @@ import re
 from collections import Counter
 from importlib import import_module
 from pathlib import Path
+from statistics import mean, stdev
 
 import pytest
 from bench.aged import ratio
@@ -68,10 +69,20 @@ def test_latency_is_measured_from_the_scheduled_write_time():
     Writes during the warm-up are excluded, and a document that never arrives is an error.
     """
     load = Load(per_s=2, seconds=1, warm_up_s=1, first=70)
-    seen = [(70, 100.9), (71, 101.0), (72, 101.2), (73, 102.25)]
+    dues_s = [load.due_s(call) for call in range(4)]
+    assert [due_s >= load.warm_up_s for due_s in dues_s] == [False, False, True, True]
+    seen = [(70 + call, 100 + dues_s[call] + s) for call, s in enumerate([9, 9, 0.75, 0.2])]
     assert load.latencies_s(seen, 100) == pytest.approx([0.2, 0.75])
     with pytest.raises(ValueError, match="1 of 4"):
         load.latencies_s(seen[1:], 100)
+
+
+def test_writes_arrive_at_random_but_at_the_nominal_rate():
+    """Evenly spaced writes favour a connector that blocks for less than the gap between two."""
+    load = Load(per_s=100, seconds=20, warm_up_s=0)
+    gaps_s = [load.due_s(call + 1) - load.due_s(call) for call in range(load.calls)]
+    assert (min(gaps_s) >= 0, mean(gaps_s)) == (True, pytest.approx(0.01, rel=0.01))
+    assert stdev(gaps_s) == pytest.approx(0.01, rel=0.1)
 
 
 def test_the_speedup_of_a_cluster_is_limited_by_its_busiest_instance():
