@@ -5,6 +5,7 @@ from types import SimpleNamespace
 from tests.fakes.values import checkpoint, ns
 
 from mnc.lifecycle import Capturing, Lifecycles
+from mnc.problems import Kind
 
 _USERS, _ORDERS, _MOVIES = map(ns, ["users", "orders", "movies"])
 
@@ -46,3 +47,19 @@ def test_polling_jobs_are_notified_of_a_collection_start_or_drop_but_not_of_each
     assert lanes.changes("kv") == {}
     users.stored([SimpleNamespace(operation="drop", committed_at_s=0)])
     assert lanes.changes("kv") == {_USERS: users}
+
+
+async def test_warnings_are_kept_until_their_collection_changes():
+    """They are listed every few seconds, and thousands of collections may share one."""
+    lanes = Lifecycles()
+    users = lanes.open(_USERS)
+    users.listed(is_missing=True)
+    assert not [*lanes.warnings()]  # a lane that is starting may only lack a privilege
+    users.enter(Capturing())
+    (first,), (again,) = lanes.warnings(), lanes.warnings()
+    assert (first.kind, again is first) == (Kind.COLLECTION_MISSING, True)
+    users.untold("drop", 1)
+    users.listed(is_missing=False)
+    assert [warning.kind for warning in lanes.warnings()] == [Kind.DROP_UNPUBLISHED]
+    lanes.close(_USERS)
+    assert not [*lanes.warnings()]
