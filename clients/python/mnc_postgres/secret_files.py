@@ -6,11 +6,17 @@ from pathlib import Path
 
 from mnc_postgres.errors import LoginError
 
+_MAX_FILE_BYTES = 64 * 2**20
+
 
 def read_text(variable: str, path: str) -> str:
     """Return a file's text: UTF-8, or UTF-16 with a byte order mark. Raises LoginError."""
     try:
-        raw = Path(path).read_bytes()
+        with Path(path).open("rb") as file:
+            raw = file.read(_MAX_FILE_BYTES + 1)
+        if len(raw) > _MAX_FILE_BYTES:
+            limit = f"{_MAX_FILE_BYTES >> 20} MiB"
+            raise LoginError(f"{variable}: its file is larger than {limit}; is it the right one?")
         is_utf16 = raw.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
         return raw.decode("utf-16" if is_utf16 else "utf-8-sig")
     except OSError as error:  # omit the path, which may be a secret that was pasted by mistake

@@ -175,10 +175,18 @@ def _is_host(host: str) -> bool:
         return False
 
 
+_MAX_FILE_BYTES = 64 * 2**20
+"""A TOML file with a section for each of 20,000 collections has a few megabytes."""
+
+
 def read_text(setting: str, path: str) -> str:
     """Return a file's text: UTF-8, or UTF-16 with a byte order mark. Raises ConfigError."""
     try:
-        raw = Path(path).read_bytes()
+        with Path(path).open("rb") as file:
+            raw = file.read(_MAX_FILE_BYTES + 1)
+        if len(raw) > _MAX_FILE_BYTES:
+            problem = f"{shown_path(path)} is larger than {_MAX_FILE_BYTES >> 20} MiB"
+            raise ConfigError(setting, problem, remedy="check that it is the right file")
         is_utf16 = raw.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
         return raw.decode("utf-16" if is_utf16 else "utf-8-sig")
     except OSError as error:

@@ -9,6 +9,7 @@ from mnc_postgres.errors import LoginError
 from mnc_postgres.nats_connection import open_jetstream
 from mnc_postgres.nats_context import with_context
 from mnc_postgres.options import parse
+from mnc_postgres.secret_files import read_secret
 from tests.support.credentials import Authority, UserKey
 from tests.support.http_client import HTTP
 
@@ -125,3 +126,8 @@ def test_mnc_and_the_sink_interpret_the_nats_connection_settings_in_the_same_way
     except* (ConfigError, LoginError):
         found = "rejected"
     assert found == expected.format(**server)
+
+
+def test_the_sink_rejects_a_huge_secret_file_without_reading_it():
+    with pytest.raises(LoginError, match="NATS_TOKEN_FILE: its file is larger than 64 MiB"):
+        read_secret({"NATS_TOKEN_FILE": "/dev/zero"}, "NATS_TOKEN")

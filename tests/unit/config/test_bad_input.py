@@ -2,7 +2,7 @@
 
 import pytest
 
-from mnc.config import load_settings, setting_descriptions, settings_in_force
+from mnc.config import find_setting_warnings, load_settings, setting_descriptions, settings_in_force
 from mnc.errors import ConfigError
 from mnc.model import Namespace
 
@@ -118,3 +118,36 @@ def test_positional_operators_are_removed_from_excluded_and_masked_paths(path):
     assert hidden == ("cards.number", "owner.$id", "old.cards.number")
     shown = {it.name: it.value for it in settings_in_force(_ENOUGH | variables)}
     assert shown["MONGO_MASK_FIELDS"] == "old.cards.number:redact"
+
+
+@pytest.mark.parametrize(
+    ("name", "value", "is_comment"),
+    [
+        ("MONGO_WATCH_COLLECTIONS", "users,movies # note", True),
+        ("MONGO_EXCLUDE_FIELDS", "ssn\t#personal, see the policy", True),
+        ("MONGO_URI", "mongodb://127.0.0.1/shop?appName=mnc # staging", True),
+        ("MONGO_WATCH_COLLECTIONS", "users,room#1", False),
+        ("MONGO_QUERY", '{"title": "issue #1"}', False),
+        ("MONGO_MASK_KEY", "sixteen letters # and more", False),
+    ],
+)
+def test_a_comment_that_an_env_file_has_left_in_a_value_is_reported(name, value, is_comment):
+    """`ssn # personal` is a valid name of a field, so `ssn` itself would be published."""
+    environ = _ENOUGH | {name: value}
+    warnings = find_setting_warnings(environ, load_settings(environ))
+    named = [each.problem.split()[0] for each in warnings if each.kind == "comment"]
+    assert named == ([name] if is_comment else [])
+
+
+@pytest.mark.parametrize("setting", ["HTTP_PORT=3000", "MONGO_SNAPSHOT=never", "MONGO_QUERY={}"])
+def test_a_comment_that_makes_a_value_invalid_is_named_as_the_cause(problem, setting):
+    name, value = setting.split("=")
+    assert "a comment after a value" in problem(**{name: f"{value} # the default"})
+
+
+@pytest.mark.parametrize("variable", ["MNC_CONFIG", "NATS_TOKEN_FILE"])
+def test_a_huge_file_is_rejected_without_being_read(problem, tmp_path, variable):
+    with (tmp_path / "dump").open("wb") as file:
+        file.truncate(4 * 10**9)  # sparse
+    for path in (file.name, "/dev/zero"):
+        assert "is larger than 64 MiB" in problem(**{variable: path})
