@@ -9,6 +9,20 @@ def test_no_item_of_the_public_interface_has_disappeared_or_changed_its_type():
     assert_compatible(declared.declared_interface(), *declared.PREFIXES)
 
 
+def test_every_metric_is_recorded_with_its_type_and_labels():
+    """Otherwise nothing would keep it stable, although users build dashboards and alerts on it."""
+    record = read_record()
+    items = declared.declared_interface().as_dict()
+    names = [item.removeprefix("labels ") for item in items if item.startswith("labels ")]
+    unrecorded = [
+        name
+        for name in names
+        if f"labels {name}" not in record
+        or not (record.get(f"metric {name}") or record.get(f"metric {name}_total"))
+    ]
+    assert unrecorded == [], "CONTRIBUTING.md says how to record them"
+
+
 def test_every_recorded_interface_item_is_covered_by_a_compatibility_check():
     """Each line of interface.txt, the list of mnc's public names, is checked against the code.
 

@@ -6,8 +6,11 @@ import re
 from pathlib import Path
 
 import click
+from prometheus_client.parser import text_string_to_metric_families
 from pydantic import TypeAdapter
 from tests.interface.record import Interface
+from tests.support.exercised_metrics import exercised_metrics
+from tests.support.exposed import exposed
 
 import mnc
 from mnc import resolve
@@ -31,8 +34,7 @@ def declared_interface():
     # A running connector shows only some of these optional fields and labels at any time.
     status = TypeAdapter(Status).json_schema()
     _add_schema(interface, "schema /status ", status, status["$defs"])
-    for family in Metrics().by_collection:
-        interface.add(f"labels {family.name}", ", ".join(family.label_names))
+    _add_metrics(interface)
     for path in Path(mnc.__file__).parent.rglob("*.py"):
         _add_log_events(interface, path.read_text())
     interface.add(f"import mnc.resolve.{resolve.PayloadMismatchError.__name__}")
@@ -60,6 +62,15 @@ def _add_command(interface, name, command):
         context = click.Context(command)
         for each in command.list_commands(context):
             _add_command(interface, f"{name} {each}", command.get_command(context, each))
+
+
+def _add_metrics(interface):
+    ordered = {family.name: family.label_names for family in Metrics().by_collection}
+    for family in text_string_to_metric_families(exposed(exercised_metrics())):
+        if family.name.startswith("mnc_") and not family.name.endswith("_created"):
+            shown = {label for sample in family.samples for label in sample.labels} - {"le"}
+            labels = ordered.get(family.name) or sorted(shown)
+            interface.add(f"labels {family.name}", ", ".join(labels) or "none")
 
 
 def _add_settings(interface):
