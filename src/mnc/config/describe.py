@@ -18,6 +18,7 @@ from mnc.config.collection import (
     CollectionSettings,
     Group,
     Section,
+    Shapes,
 )
 from mnc.config.nats import NatsSecurity
 from mnc.config.settings import Settings, format_value
@@ -84,7 +85,7 @@ def _allowed(name: str, field: FieldInfo) -> str:
         if isinstance(rule, Allowed):
             return rule.text
     if field.annotation in (int, float):
-        least, most = (rule for rule in field.metadata if not isinstance(rule, Group))
+        least, most = (rule for rule in field.metadata if not isinstance(rule, Group | Shapes))
         return f"{'seconds,' if name.endswith('_s') else 'a number'} from {least.ge} to {most.le}"
     *others, last = ("true", "false") if field.annotation is bool else get_args(field.annotation)
     return f"{', '.join(others)} or {last}"

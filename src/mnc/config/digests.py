@@ -4,18 +4,14 @@ from collections.abc import Mapping, Sequence
 from hashlib import sha256
 from typing import Final
 
-from mnc.config.collection import CollectionSettings
+from mnc.config.collection import CollectionSettings, Shapes
 from mnc.config.settings import Settings
 
-_RETENTION: Final = {"nats_stream_max_age", "nats_stream_max_bytes", "nats_stream_replicas"}
-
-_NEWER: Final = (
-    "mongo_query",
-    "mongo_watch_updates_of",
-    "mongo_ignore_updates_of",
-    "nats_header_fields",
-)
-"""The settings for which an earlier version writes no digest."""
+_COMPARED: Final = [
+    name
+    for name in CollectionSettings.model_fields
+    if CollectionSettings.shapes(name) is not Shapes.NOTHING
+]
 
 
 def setting_digests(settings: Settings, *, watched: Sequence[str]) -> Mapping[str, str]:
@@ -24,7 +20,7 @@ def setting_digests(settings: Settings, *, watched: Sequence[str]) -> Mapping[st
     Instances of different versions compare these, so the computation must not change.
     """
     values: dict[str, object] = {"mongo_watch_collections": sorted(watched)}
-    for name in CollectionSettings.model_fields.keys() - _RETENTION:
+    for name in _COMPARED:
         general = _value(settings, name)
         sections = [
             (sorted(it.match), _value(it.over(settings), name)) for it in settings.collections
@@ -54,6 +50,6 @@ def differing(own: Mapping[str, str], other: Mapping[str, str]) -> Sequence[str]
     A version that lacks a newer setting publishes as if that setting were unset.
     """
     defaults = CollectionSettings()
-    unset = {it.upper(): _digest(it, (_value(defaults, it), [])) for it in _NEWER}
-    own, other = ({**unset, **it} if it else it for it in (own, other))
+    unset = {name.upper(): _digest(name, (_value(defaults, name), [])) for name in _COMPARED}
+    own, other = ({**unset, **digests} if digests else digests for digests in (own, other))
     return sorted(name for name in own.keys() & other.keys() if own[name] != other[name])

@@ -1,4 +1,4 @@
-"""Convert what earlier releases stored. No other module knows about earlier releases.
+"""Convert the positions and buckets that earlier releases stored.
 
 Everything that any release stored is still read. The module that decodes a record says what an
 absent field means. This module has the forms that need code of their own:

@@ -42,7 +42,7 @@ def test_only_settings_that_affect_messages_are_reported_as_differing_between_in
 
 @pytest.mark.parametrize(
     ("name", "value"),
-    [("MONGO_QUERY", {"a": 1}), ("MONGO_WATCH_UPDATES_OF", "a"), ("MONGO_IGNORE_UPDATES_OF", "a")],
+    [("MONGO_QUERY", {"a": 1}), ("MONGO_WATCH_UPDATES_OF", "a"), ("MONGO_INCLUDE_FIELDS", "a")],
 )
 def test_a_filter_that_an_older_instance_lacks_is_a_settings_mismatch_only_if_set(name, value):
     """Instances compare their settings, and an older version of mnc may not know a filter setting.

@@ -4,10 +4,12 @@ import pytest
 from tests.fakes.tokens import event_token
 from trio_util import AsyncValue
 
-from mnc.config import Settings, load_settings
+from mnc.config import CollectionSettings, Settings, load_settings
+from mnc.config.collection import Shapes
+from mnc.config.digests import differing, setting_digests
 from mnc.encode.event import EventUnencodableError
 from mnc.errors import RestartNeededError
-from mnc.lane.settings import LaneSettings
+from mnc.lane.settings import LaneSettings, _settings_digest, filter_digest
 from mnc.model import ClusterTime, Namespace
 from mnc.nats.connection.session import NatsSession
 
@@ -121,3 +123,64 @@ def test_a_collection_added_with_a_new_config_section_requires_a_restart():
     for name in ("customers", "unwatched"):
         with pytest.raises(RestartNeededError):
             lane_settings.check(Namespace("shop", name))
+
+
+_BUCKET = {
+    "NATS_KV_BUCKET": "{collection}",
+    "NATS_PAYLOAD": "document",
+    "MONGO_SNAPSHOT": "when_needed",
+}
+_OTHER_VALUES = {
+    "MONGO_WATCH_OPERATIONS": "insert",
+    "MONGO_FULL_DOCUMENT": "required",
+    "MONGO_FULL_DOCUMENT_BEFORE_CHANGE": "required",
+    "MONGO_QUERY": '{"paid": true}',
+    "MONGO_WATCH_UPDATES_OF": "a",
+    "MONGO_IGNORE_UPDATES_OF": "a",
+    "MONGO_PIPELINE": '[{"$unset": "fullDocument.a"}]',
+    "MONGO_INCLUDE_FIELDS": "a",
+    "MONGO_EXCLUDE_FIELDS": "a",
+    "MONGO_MASK_FIELDS": "a:redact",
+    "MONGO_SNAPSHOT": "initial",
+    "MONGO_ON_HISTORY_LOST": "now",
+    "NATS_STREAM_NAME": "other",
+    "NATS_STREAM_MAX_AGE": "7d",
+    "NATS_STREAM_MAX_BYTES": "1GiB",
+    "NATS_STREAM_REPLICAS": "3",
+    "NATS_PAYLOAD": "canonical",
+    "NATS_CLOUDEVENTS": "true",
+    "NATS_HEADER_FIELDS": "a",
+    "NATS_SUBJECT": "{stream}.{collection}.{id}",
+    "NATS_OVERSIZE": "stop",
+    "PUBLISH_ON_POISON": "stop",
+}
+"""A value other than the default for each setting, except the bucket's name."""
+
+
+@pytest.mark.parametrize(
+    "name", sorted(CollectionSettings.model_fields.keys() - {"nats_kv_bucket"})
+)
+def test_the_digests_depend_on_a_setting_exactly_as_it_declares(name):
+    """A bucket would keep outdated documents if a new setting were missing from its digest."""
+    usual, other = _settings(), _settings(**{name.upper(): _OTHER_VALUES[name.upper()]})
+    stored = {_settings_digest(each, key=None) for each in (usual, other)}
+    compared = differing(*(setting_digests(each, watched=["users"]) for each in (usual, other)))
+    shapes = CollectionSettings.shapes(name)
+    assert (len(stored) == 2) is (shapes is Shapes.DOCUMENTS)
+    assert compared == ([] if shapes is Shapes.NOTHING else [name.upper()])
+
+
+def test_the_digests_are_those_of_earlier_releases():
+    """Another result would rebuild every bucket, and report every rolling upgrade as a mismatch."""
+    settings = _settings(
+        **_BUCKET,
+        MONGO_INCLUDE_FIELDS="name,email,paid",
+        MONGO_MASK_FIELDS="email:hash",
+        MONGO_MASK_KEY="k" * 16,
+        MONGO_QUERY='{"paid": true}',
+        MONGO_IGNORE_UPDATES_OF="seenAt",
+    )
+    assert _settings_digest(settings, key=settings.mongo_mask_key) == "78e489e84188"
+    assert filter_digest(settings) == "filter:9048daf35bcd"
+    compared = setting_digests(settings, watched=["users"])
+    assert (compared["MONGO_INCLUDE_FIELDS"], compared["NATS_SUBJECT"]) == ("d1a67a6c", "24f8f5f7")
