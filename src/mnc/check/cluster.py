@@ -61,7 +61,7 @@ def instance_finding(heard: int, *, size: int, has_group: bool) -> Finding:
 
     Too few are only a warning, because more may start later.
     """
-    there = f"{max(heard, 1)} of {size} instances"
+    there = f"{heard} of {size} instances"
     wanted = size // 2 + 1 if has_group else size
     if heard >= wanted:
         return _instances.ok(there)

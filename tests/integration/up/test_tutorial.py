@@ -150,13 +150,14 @@ def test_the_readmes_three_instances_survive_a_kill_and_give_way_to_a_single_one
     page = _with_ports(f"{section}HTTP_PORT=3000", demo, "3000", "3001", "3002")
     _, settings, of_demo, cluster, single = re.findall(r"```sh\n(.*?)```", page, re.DOTALL)
     others = f"{of_demo}export HTTP_HOST=127.0.0.1 {page.splitlines()[-1]}\n"
+    (insert_and_look,) = re.findall(r"```bash\n(.*?)```", page, re.DOTALL)
     uri, changes = re.search(r'MONGO_URI="(.*?)"', of_demo)[1], count(1)
 
     def publishes_a_change_of_each_collection():
         with MongoClient(uri) as client:
-            for name in ("users", "movies"):
+            for name in ("users", "movies", "orders"):
                 client.test[name].insert_one({})
-        tail, events = "mnc tail --from start --until-now --json | wc -l\n", 2 * next(changes)
+        tail, events = "mnc tail --from start --until-now --json | wc -l\n", 1 + 3 * next(changes)
         wait_until(
             lambda: str(events) in terminal.run(tail).split(), timeout_s=_TIMEOUT_S, what="events"
         )
@@ -165,6 +166,9 @@ def test_the_readmes_three_instances_survive_a_kill_and_give_way_to_a_single_one
         output = terminal.run(f". .venv/bin/activate\n{settings}{others}{cluster}")
         assert "FAILED" not in output, output
         assert re.search(r"curl .* # (.*)", cluster)[1] in output
+        (log_of_killed,) = re.findall(r"2>(\S+) & c=", cluster)
+        assert "lane.acquired" in (tmp_path / log_of_killed).read_text()
+        assert re.search(r"users +insert", terminal.run(insert_and_look))
         publishes_a_change_of_each_collection()
         wait_until(
             lambda: "has not responded" in terminal.run("mnc status\n"),

@@ -8,7 +8,7 @@ from mnc.check.cluster import instance_finding
 @pytest.mark.parametrize(
     ("size", "heard", "has_group", "level", "said"),
     [
-        (3, 0, False, "warning", "1 of 3 instances"),  # the instance being set up
+        (3, 0, False, "warning", "0 of 3 instances"),
         (3, 1, False, "warning", "1 of 3 instances"),
         (3, 2, False, "warning", "when 3 instances run"),
         (3, 3, False, "ok", "3 of 3 instances"),
