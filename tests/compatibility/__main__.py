@@ -41,6 +41,8 @@ _SITE_TESTS = "tests/deploy/test_site.py"
 _ADAPTATIONS = (
     # The READMEs show newer programs than the release's manual, whose programs must still run.
     ("tests/integration/clients/test_workers.py", r' +assert .*source in .*"README.md".*\n', ""),
+    # This test patches modules that it gets as parameters, which `internals.py` wouldn't notice.
+    ("tests/integration/commands/test_check_deadlines.py", r"setattr\(owner,", "setattr(servers,"),
     # This test runs a copy of the package, which must be the current one.
     ("tests/integration/commands/test_missing_encoder.py", r"\*mnc\.__path__", '"src/mnc"'),
 )
