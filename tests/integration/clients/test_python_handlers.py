@@ -11,7 +11,7 @@ import pickle
 import threading
 import time
 from collections import Counter
-from concurrent.futures import ProcessPoolExecutor
+from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from contextlib import aclosing, asynccontextmanager, suppress
 from contextvars import ContextVar
 from functools import partial
@@ -316,6 +316,25 @@ def test_a_handlers_own_cancellations_and_coroutines_stay_within_its_call(unlink
     options = {"timeout_s": 0.05, "max_attempts": 2, "on_give_up": give_up}
     _work_until(lambda: len(errors) == 3, unlinked, handle, **options)
     assert errors == {1: (OSError, 2), 2: (KeyError, 2), 3: (TimeoutError, 2)}
+
+
+def test_a_change_is_only_handled_when_the_future_that_its_handler_returns_succeeds(unlinked):
+    """`return pool.submit(...)` looks complete, and would acknowledge a change that then fails."""
+    unlinked.insert([1, 2])
+    errors = {}
+
+    async def give_up(change, error):
+        errors[change.id] = type(error)
+
+    with ThreadPoolExecutor() as pool:
+
+        async def handle(change):
+            if change.id == 1:
+                return pool.submit(_raise, OSError())
+            return asyncio.get_running_loop().run_in_executor(pool, _raise, KeyError())
+
+        _work_until(lambda: len(errors) == 2, unlinked, handle, max_attempts=1, on_give_up=give_up)
+    assert errors == {1: OSError, 2: KeyError}
 
 
 def test_a_call_that_blocks_the_event_loop_beyond_its_timeout_has_failed(unlinked):
