@@ -128,7 +128,8 @@ def test_positional_operators_are_removed_from_excluded_and_masked_paths(path):
         ("MONGO_URI", "mongodb://127.0.0.1/shop?appName=mnc # staging", True),
         ("MONGO_WATCH_COLLECTIONS", "users,room#1", False),
         ("MONGO_QUERY", '{"title": "issue #1"}', False),
-        ("MONGO_MASK_KEY", "sixteen letters # and more", False),
+        ("MONGO_MASK_KEY", " # set this in production", True),
+        ("MONGO_MASK_KEY", "#sixteen#letters#", False),
     ],
 )
 def test_a_comment_that_an_env_file_has_left_in_a_value_is_reported(name, value, is_comment):
