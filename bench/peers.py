@@ -1,6 +1,6 @@
 """Compare inserts into one collection with other connectors.
 
-    python -m bench.peers [--debezium FOLDER] [--events 60000] [--rounds 3]
+    python -m bench.peers [--debezium FOLDER] [--events 60000] [--seconds 20] [--rounds 3]
 
 The peers are the minimal Go connector that we wrote for comparison (`bench/peer`, skipped without
 Go) and Debezium Server with its JetStream sink. FOLDER is the unpacked `debezium-server-dist` from
@@ -68,8 +68,9 @@ _TUNED = {
     help="The folder of Debezium Server, with its run.sh.",
 )
 @click.option("--events", default=60_000, show_default=True, help="Inserts in the backlog.")
+@click.option("--seconds", default=20.0, show_default=True, help="Seconds of lone events.")
 @click.option("--rounds", default=3, type=click.IntRange(min=1), show_default=True)
-def main(*, debezium: Path | None, events: int, rounds: int) -> None:
+def main(*, debezium: Path | None, events: int, seconds: float, rounds: int) -> None:
     """Print the throughput, cost and latency of each connector."""
     with tempfile.TemporaryDirectory(prefix="mnc-bench-") as folder:
         connectors: dict[str, _Prepare] = {"mnc": _prepare_mnc}
@@ -81,14 +82,14 @@ def main(*, debezium: Path | None, events: int, rounds: int) -> None:
         measured: dict[str, list[_Figures]] = {name: [] for name in (RAW, *connectors)}
         for name, prepare in [*connectors.items()] * rounds:
             click.echo(f"{name} ...", err=True)
-            raw_per_s, figures = _measure(prepare, events)
+            raw_per_s, figures = _measure(prepare, events, seconds)
             measured[RAW].append((raw_per_s, *(None for _ in figures[1:])))
             measured[name].append(figures)
     title = f"A backlog of {events:,} inserts, then 100 inserts a second"
     print_medians(title, _COLUMNS, with_ratio_to_raw(measured))
 
 
-def _measure(prepare: _Prepare, events: int) -> tuple[float, _Figures]:
+def _measure(prepare: _Prepare, events: int, seconds: float) -> tuple[float, _Figures]:
     """Return the rate of the raw change stream, and the connector's figures."""
     with fresh_servers() as servers:
         servers.create_stream()
@@ -99,7 +100,7 @@ def _measure(prepare: _Prepare, events: int) -> tuple[float, _Figures]:
             read_raw(servers.database, since, [_COLLECTION], events) for _ in range(_RAW_READS)
         )
         drained = drain(servers, start, events=events, keeps_running=True)
-        lone = Load(per_s=100, seconds=20, warm_up_s=3, first=events)
+        lone = Load(per_s=100, seconds=seconds, warm_up_s=3, first=events)
         latencies_s = measure_connector(servers, _COLLECTION, lone).seconds
     return raw_per_s, (
         drained.per_s,
