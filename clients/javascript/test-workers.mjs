@@ -149,6 +149,15 @@ for (const { name, steps, ...settings } of workers) {
   }
 }
 
+// Another document's change overtakes an unacknowledged one only with a concurrency.
+for (const concurrency of [1, 2]) {
+  const core = new Core({ concurrency, batch_size: 1, ack_wait_s: 30 });
+  core.receive([1, 1, 1, "a", "pin"]);
+  core.receive([2, 2, 1, "b", "pin"]);
+  core.window.entries.get(1).state = "done";
+  assert.deepEqual(toSeqs(core.window.nextBatch(0, ["new"])), concurrency === 1 ? [] : [2]);
+}
+
 // The scenarios of generate/report_vectors.py.
 const VIEW = [
   ...["partition", "note", "serverTime", "deliveries", "floorSeq", "unacknowledged", "pin"],

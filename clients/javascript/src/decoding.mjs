@@ -110,7 +110,7 @@ function interpret(message, payload) {
   const mayLackDocument = isDelete || operation === "update";
   if (document === undefined || (document === null && !mayLackDocument)) throw noDocument(message);
 
-  const { key, id } = identityOf(message, body, document);
+  const { key, id } = identityOf(message, content, operation, document);
   if (isDelete) return newChange(message, content, { operation, action: "delete", key, id });
   // The document may be gone, or mnc may have omitted it.
   if (document === null) return newChange(message, content, { operation, action: "none", key, id });
@@ -135,7 +135,7 @@ export function toUnreadable(message, payload, error) {
   const operation = operationOf(message, body);
   let identity = {};
   try {
-    if (DOCUMENT_OPERATIONS.has(operation)) identity = identityOf(message, body);
+    if (DOCUMENT_OPERATIONS.has(operation)) identity = identityOf(message, content, operation);
   } catch {
     // Then the change has no key.
   }
@@ -213,19 +213,20 @@ const isEnvelope = ({ op, source, after }) =>
 
 /**
  * @param {JsMsg} message
- * @param {any} body
+ * @param {Content} content
+ * @param {string} operation
  * @param {any} [document]
  * @returns {DocumentIdentity}
  */
-function identityOf(message, body, document) {
+function identityOf(message, { body, format }, operation, document) {
   const { headers } = message;
   const typedIds = { event: body?.documentKey?._id, envelope: document?._id, other: undefined };
-  const typedId = typedIds[formatOf(message, body)];
+  const typedId = typedIds[format];
   const idHeader = headers?.has("ce-subject") ? headers.get("ce-subject") : null;
   const idText = idHeader === null ? undefined : decodeURIComponent(idHeader);
-  const key = headers?.get("Mnc-Id") || keyOf(message, operationOf(message, body), typedId, idText);
-  const plainId = isOpaque(message) ? undefined : document?._id;
+  const key = headers?.get("Mnc-Id") || keyOf(message, operation, typedId, idText);
   if (hasKnownId(key)) return { key, id: toId(key) };
+  const plainId = isOpaque(message) ? undefined : document?._id;
   const id = [typedId, plainId, idText].find(isDefined);
   // A handler may edit its document, and a compound id with it.
   return { key, id: id === document?._id ? structuredClone(id) : id };

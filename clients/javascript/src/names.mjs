@@ -87,6 +87,7 @@ export function toId(key) {
 
 /** @param {string} key */
 export function keyToToken(key) {
+  if (!key.includes("=")) return key; // most keys, for which this is faster than `replace`
   if (key.includes("(")) return key; // the token of a document, with `=` after each field's name
   return key.replace(/=(=|[0-9A-F]{2})/g, (_, hex) =>
     hex === "=" ? "%" : decodeURIComponent(`%${hex}`),

@@ -6,6 +6,8 @@
 // room for the next new change. Without a pin, JetStream times the retries, so each delivery starts at
 // once.
 
+import { Front } from "./window.mjs";
+
 /** @import { Entry } from "./entry.mjs" */
 /** @import { Call, Policy } from "./policy.mjs" */
 /** @import { Window } from "./window.mjs" */
@@ -117,23 +119,27 @@ export class Scheduler {
    * @returns {Batches}
    */
   *#firstAttempts(windows, nowMs) {
+    let searches = windows.map((window) => ({ window, front: new Front() }));
     for (;;) {
-      const all = windows.map((window) => ({ window, batch: this.#nextBatch(window, nowMs) }));
-      const ready = all.filter((it) => it.batch.length);
+      const all = searches.map(({ window, front }) => {
+        return { window, front, batch: this.#nextBatch(window, front, nowMs) };
+      });
+      const ready = all.filter(({ batch }) => batch.length);
       if (!ready.length) return;
       yield ready.reduce((a, b) => (a.batch[0].seq <= b.batch[0].seq ? a : b));
-      windows = ready.map((it) => it.window);
+      searches = ready;
     }
   }
 
   /**
    * @param {Window} window
+   * @param {Front} front
    * @param {number} nowMs
    */
-  #nextBatch(window, nowMs) {
+  #nextBatch(window, front, nowMs) {
     if (!window.isPinned) return window.nextBatch(nowMs, ["new", "part", "retry"]);
     const takesParts = window.mayHaveFailures && !this.#policy.isPacing && this.#mayRepeat(nowMs);
-    const batch = window.nextBatch(nowMs, takesParts ? ["new", "part"] : ["new"]);
+    const batch = window.nextBatch(nowMs, takesParts ? ["new", "part"] : ["new"], { front });
     const isFilling = batch.length && batch.length < batch[0].batchLimit && !batch[0].searchSize;
     return isFilling && !this.#isDue(batch[0].receivedAtMs + this.#batchWaitMs, nowMs) ? [] : batch;
   }
@@ -157,7 +163,8 @@ export class Scheduler {
       const window = /** @type {Window} */ (windows.find((it) => it.holds(entry)));
       // While nothing succeeds, a single change is likelier to succeed than half of a batch.
       const isAlone = entry.role === "retry" || (policy.isPacing && entry.splitSize);
-      const batch = isAlone ? [entry] : window.nextBatch(nowMs, ["new", "part"], entry.seq);
+      const fromSeq = entry.seq;
+      const batch = isAlone ? [entry] : window.nextBatch(nowMs, ["new", "part"], { fromSeq });
       yield { window, batch };
     }
   }

@@ -56,6 +56,32 @@ const MAX_RECALLED = 50_000;
  *   them again.
  */
 
+/**
+ * The started changes at the beginning of a window, whose keys block the later changes.
+ *
+ * Searches for batches share a Front, because collecting these keys for each call takes 7 % of a
+ * worker's CPU. A Front is outdated as soon as one of its changes fails or leaves the window.
+ */
+export class Front {
+  /** @type {Set<string>} */
+  keys = new Set();
+  lastSeq = 0;
+
+  /**
+   * Add the changes before the first one that waits or is a barrier.
+   *
+   * @param {Iterable<Entry>} entries In stream order.
+   */
+  extend(entries) {
+    for (const entry of entries) {
+      if (entry.seq <= this.lastSeq) continue;
+      if (entry.state === "waiting" || !entry.key) return;
+      entry.addTo(this.keys);
+      this.lastSeq = entry.seq;
+    }
+  }
+}
+
 /** The messages that one replica holds of one consumer, in stream order once it is complete. */
 export class Window {
   /** @type {Map<number, Entry>} */
@@ -441,17 +467,24 @@ export class Window {
    *
    * @param {number} nowMs
    * @param {Role[]} roles
+   * @param {{fromSeq?: number, front?: Front}} options
    * @returns {Entry[]}
    */
-  nextBatch(nowMs, roles, fromSeq = 0) {
+  nextBatch(nowMs, roles, { fromSeq = 0, front = new Front() } = {}) {
+    if (this.#isKeyed) front.extend(this.entries.values());
     const batch = [];
     const blocked = new Set();
     let limit = Infinity;
     for (const entry of this.entries.values()) {
+      if (entry.seq <= front.lastSeq) continue;
       const isDue = entry.state === "waiting" && entry.retryAtMs <= nowMs;
       const isReady = isDue && entry.seq >= fromSeq && roles.includes(entry.role);
-      if (!entry.key) return isReady && !batch.length && !blocked.size ? [entry] : batch;
-      if (isReady && !entry.isAmong(blocked) && batch.length < entry.batchLimit) {
+      if (!entry.key) {
+        const isFirst = !front.keys.size && !blocked.size && !batch.length;
+        return isReady && isFirst ? [entry] : batch;
+      }
+      const mayRun = isReady && !entry.isAmong(front.keys) && !entry.isAmong(blocked);
+      if (mayRun && batch.length < entry.batchLimit) {
         limit = Math.min(limit, entry.batchLimit);
         if (batch.push(entry) >= limit) break;
       } else if (this.#isKeyed) entry.addTo(blocked);

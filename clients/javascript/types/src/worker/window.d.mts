@@ -26,6 +26,23 @@
  * @property {number[]} recalled The stream sequence numbers to reject, so that JetStream delivers
  *   them again.
  */
+/**
+ * The started changes at the beginning of a window, whose keys block the later changes.
+ *
+ * Searches for batches share a Front, because collecting these keys for each call takes 7 % of a
+ * worker's CPU. A Front is outdated as soon as one of its changes fails or leaves the window.
+ */
+export class Front {
+    /** @type {Set<string>} */
+    keys: Set<string>;
+    lastSeq: number;
+    /**
+     * Add the changes before the first one that waits or is a barrier.
+     *
+     * @param {Iterable<Entry>} entries In stream order.
+     */
+    extend(entries: Iterable<Entry>): void;
+}
 /** The messages that one replica holds of one consumer, in stream order once it is complete. */
 export class Window {
     /**
@@ -113,9 +130,13 @@ export class Window {
      *
      * @param {number} nowMs
      * @param {Role[]} roles
+     * @param {{fromSeq?: number, front?: Front}} options
      * @returns {Entry[]}
      */
-    nextBatch(nowMs: number, roles: Role[], fromSeq?: number): Entry[];
+    nextBatch(nowMs: number, roles: Role[], { fromSeq, front }?: {
+        fromSeq?: number;
+        front?: Front;
+    }): Entry[];
     /**
      * Return the handled changes to acknowledge at once, each document's in their order.
      *
