@@ -43,6 +43,12 @@ _ADAPTATIONS = (
     ("tests/integration/clients/test_workers.py", r' +assert .*source in .*"README.md".*\n', ""),
     # This test patches modules that it gets as parameters, which `internals.py` wouldn't notice.
     ("tests/integration/commands/test_check_deadlines.py", r"setattr\(owner,", "setattr(servers,"),
+    # After a handover, `resolved` waits for this timer, which is longer than the drill's patience.
+    (
+        "tests/support/timers.py",
+        r'( +)"service.problem_notices._WARNING_LASTS_S": 2,\n',
+        r'\g<0>\1"service.problem_notices._SETTLED_S": 10,\n',
+    ),
     # This test runs a copy of the package, which must be the current one.
     ("tests/integration/commands/test_missing_encoder.py", r"\*mnc\.__path__", '"src/mnc"'),
 )
