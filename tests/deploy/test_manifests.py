@@ -143,7 +143,7 @@ def test_an_upgrade_from_the_last_release_and_its_rollback_keep_the_workloads(
         "helm", "upgrade", "shop", CHART, namespace, "--reuse-values" if reuses_values else values
     )
     after = _specs(namespace)
-    assert after.keys() - before.keys() == {("NetworkPolicy", "shop-postgres-sink-metrics")}
+    assert after.keys() == before.keys()
     assert {name: after[name] for name in before} == before
     output_of("helm", "rollback", "shop", "1", namespace)
     assert _specs(namespace) == before
