@@ -24,7 +24,8 @@ def released_cluster_code():
 def _import_node():
     folder = released_checkout(LAST_RELEASE) / "src" / "mnc" / "cluster"
     with patch.dict(sys.modules), patch.dict(vars(mnc.cluster), __path__=[str(folder)]):
-        for name in [name for name in sys.modules if name.startswith("mnc.cluster.")]:
+        modules = {name for name in sys.modules if name.startswith("mnc.cluster.")}
+        for name in modules - {"mnc.cluster.status"}:  # its view is what the service reads
             del sys.modules[name]
             delattr(mnc.cluster, name.removeprefix("mnc.cluster."))
         return importlib.import_module("mnc.cluster.node")
