@@ -23,6 +23,7 @@ from typing import Any, Final
 
 import click
 from pymongo import MongoClient
+from tests.support.checklist import CHECKLIST
 from tests.support.cluster import SIZE, Cluster
 from tests.support.connector import ConnectorProcess
 from tests.support.deployment import Deployment
@@ -203,7 +204,7 @@ def _running_cluster() -> Iterator[Cluster]:
             mongo_uri=servers.mongod.uri,
             nats_url=servers.nats_server.url,
             collections=_COLLECTIONS,
-            settings={},
+            settings=CHECKLIST.settings,
             folder=servers.folder,
         )
         try:

@@ -16,7 +16,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 
 import click
-from tests.support.checklist import Retention
+from tests.support.checklist import CHECKLIST
 from tests.support.connector import ConnectorProcess
 from tests.support.waiting import wait_until
 
@@ -32,8 +32,6 @@ _LARGE = 100_000
 _MEDIUM = 10_000
 _SMALL_EVENTS = 100_000
 _OUTAGE_MB = 200
-_BRIEF_RETENTION = Retention(max_age_s=20, max_bytes=0)
-"""Keeps the stream small, however much the bench writes."""
 _TIMEOUT_S = 900.0
 _GIANT_TEXT = "x" * (16 * _MB)
 _GIANTS = 4
@@ -162,7 +160,7 @@ def measure_memory(
     """
     with fresh_servers() as servers:
         servers.environment = environment
-        servers.retention = _BRIEF_RETENTION
+        servers.retention = CHECKLIST._replace(max_bytes=0)  # however much the bench writes
         servers.create_stream()
         began_at = time.monotonic()
         connector, events = scenario(servers, megabytes)

@@ -16,7 +16,7 @@ from typing import Any
 
 import click
 from pymongo import MongoClient
-from tests.support.checklist import Retention
+from tests.support.checklist import CHECKLIST
 from tests.support.connector import ConnectorProcess
 
 from bench.documents import order
@@ -24,8 +24,6 @@ from bench.figures import per_event_us, print_table
 from bench.processes import peak_rss_mb
 from bench.servers import Servers, fresh_servers
 
-_BRIEF_RETENTION = Retention(max_age_s=20, max_bytes=0)
-"""Keeps the stream small, however much the bench writes."""
 _WARM_UP_S = 5.0
 
 _BATCH = 1000
@@ -79,7 +77,7 @@ def main(*, seconds: float, collections: int) -> None:
     """Print the highest sustainable rate."""
     names = [f"c{index}" for index in range(collections)]
     with fresh_servers() as servers:
-        servers.retention = _BRIEF_RETENTION
+        servers.retention = CHECKLIST._replace(max_bytes=0)  # however much the bench writes
         servers.create_stream()
         connector = servers.start(names)
         connector.wait_ready()

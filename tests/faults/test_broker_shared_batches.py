@@ -11,6 +11,7 @@ from contextlib import ExitStack
 import pytest
 from tests.injection.faults import Cut, Heal, Trap
 from tests.injection.proxy import nats_url, threaded
+from tests.support.checklist import CHECKLIST
 from tests.support.deployment import DUPLICATE_WINDOW_S
 from tests.support.jetstream import create_stream
 from tests.support.nats_cluster import NODES, NatsCluster
@@ -72,6 +73,7 @@ class _Scene:
             deployment.stream,
             duplicate_window_s=DUPLICATE_WINDOW_S,
             replicas=servers.replicas,
+            retention=CHECKLIST,
         )
         for name in _COLLECTIONS:
             deployment.db.create_collection(name)

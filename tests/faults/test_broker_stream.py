@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
 import pytest
+from tests.support.checklist import CHECKLIST
 from tests.support.deployment import DUPLICATE_WINDOW_S
 from tests.support.jetstream import ask_jetstream, change_stream, create_stream
 from tests.support.oracle import compare, event_of, place_of
@@ -151,7 +152,7 @@ def test_events_purged_before_they_were_checkpointed_are_republished(deploy):
     retry until the duplicate window has passed.
     """
     deployment = deploy(make_stream=False, CHECKPOINT_INTERVAL_S="60")
-    create_stream(deployment.nats_url, deployment.stream, duplicate_window_s=4)
+    create_stream(deployment.nats_url, deployment.stream, duplicate_window_s=4, retention=CHECKLIST)
     connector = deployment.start_ready()
     events = write(deployment)
     wait_for_last(deployment)

@@ -1,6 +1,7 @@
 """The background consumers ("bystanders") that add load in the benchmarks and the soak test."""
 
 from tests.support.bystanders import LAGGING, PARTITIONED, PARTITIONS, STOPPED, WORKER, Bystanders
+from tests.support.checklist import CHECKLIST
 from tests.support.jetstream import ask_jetstream
 from tests.support.soak import NatsCpu
 from tests.support.waiting import wait_until
@@ -14,7 +15,9 @@ def test_the_soak_tests_background_consumers_survive_a_nats_crash_and_a_deleted_
     If these helpers stopped at the first fault, the rest of the run would lack that load.
     """
     server = start_own_nats()
-    deployment = deploy(nats_server=server, make_stream=False, NATS_SUBJECT=PARTITIONED)
+    deployment = deploy(
+        nats_server=server, make_stream=False, NATS_SUBJECT=PARTITIONED, **CHECKLIST.settings
+    )
     stream = deployment.stream
 
     def wait_for_deliveries():

@@ -1,6 +1,7 @@
 """A key-value bucket catches up after nats-server has stopped copying events into it."""
 
 import pytest
+from tests.support.checklist import CHECKLIST
 from tests.support.jetstream import ask_jetstream, bucket_keys
 from tests.support.nats_cluster import NatsCluster
 from tests.support.servers import DENYING, login, skipped_on_mongos
@@ -24,6 +25,7 @@ def _stall(deploy, cluster, *, user):
         NATS_PAYLOAD="document",
         NATS_KV_BUCKET="{collection}",
         MONGO_SNAPSHOT="when_needed",
+        **CHECKLIST.settings,
     )
     connector = deployment.start_ready(NATS_SERVER_URL=login(cluster.url, user))
     connector.wait_for_log("kv.bucket_created")

@@ -15,6 +15,7 @@ from pymongo import ReplaceOne
 from tests.faults.test_kv_bucket import wait_equal
 from tests.stage.operator import steps as do
 from tests.stage.operator.steps import WATCHED, generate, generate_disasters, generate_neighbours
+from tests.support.checklist import CHECKLIST
 from tests.support.deployment import TOKENS
 from tests.support.nats_reader import request
 from tests.support.released import released_version
@@ -49,6 +50,7 @@ class _Operator:
             NATS_STREAM_NAME=do.Start().stream,
             NATS_PAYLOAD="document",
             NATS_KV_BUCKET="{collection}",
+            **CHECKLIST.settings,
         )
         self.connector = None
         self._start = do.Start()

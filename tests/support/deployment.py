@@ -7,7 +7,7 @@ from uuid import uuid4
 
 import pytest
 from pymongo import MongoClient
-from tests.support.checklist import CHECKLIST, UNLIMITED
+from tests.support.checklist import CHECKLIST
 from tests.support.connector import ConnectorProcess
 from tests.support.forked import run_mnc
 from tests.support.jetstream import ask_jetstream, create_stream, delete_buckets, last_of_subject
@@ -152,12 +152,12 @@ def deploy(request, tmp_path, start_own_mongod, start_own_nats):
     """Make deployments on the session's servers, or on a test's own; they are gone afterwards.
 
     `settings` are the connectors', by their names. The stream exists already, with a duplicate
-    window of DUPLICATE_WINDOW_S, unless `make_stream` is False. In fault tests, its `retention` is
-    the production checklist's by default, and in the soak test, their deployments get `bystanders`.
+    window of DUPLICATE_WINDOW_S and this `retention`. If `make_stream` is False, mnc creates it, so
+    a test that kills instances passes `CHECKLIST.settings`. In the soak test, the deployments of
+    fault tests get `bystanders`.
     """
     del start_own_mongod, start_own_nats  # requested so that their servers outlive deployments
     deployments = []
-    usual_retention = CHECKLIST if "faults" in request.node.path.parts else UNLIMITED
     with ExitStack() as cleanup:
 
         def make(
@@ -166,7 +166,7 @@ def deploy(request, tmp_path, start_own_mongod, start_own_nats):
             nats_server=None,
             collections=COLLECTIONS,
             make_stream=True,
-            retention=usual_retention,
+            retention=CHECKLIST,
             **settings,
         ):
             source = mongod or request.getfixturevalue("mongod")

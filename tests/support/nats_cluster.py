@@ -4,6 +4,7 @@ import shutil
 import time
 
 from tests.injection.processes import freeze, thaw
+from tests.support.checklist import CHECKLIST
 from tests.support.deployment import DUPLICATE_WINDOW_S
 from tests.support.jetstream import ask_jetstream, create_stream
 from tests.support.waiting import wait_until
@@ -284,5 +285,6 @@ def deploy_replicated(cluster, deploy, *, nats_url=None, duplicate_window_s=DUPL
         deployment.stream,
         duplicate_window_s=duplicate_window_s,
         replicas=len(NODES),
+        retention=CHECKLIST,
     )
     return deployment

@@ -11,6 +11,7 @@ import psycopg
 import pytest
 from bson import Binary, Code, DBRef, Decimal128, Int64, MaxKey, MinKey, ObjectId, Regex, Timestamp
 from bson.json_util import dumps
+from tests.support.checklist import CHECKLIST
 from tests.support.consumers import install_example
 from tests.support.jetstream import ask_jetstream
 from tests.support.postgres import running_postgres
@@ -168,6 +169,7 @@ def test_the_postgres_example_keeps_a_table_equal_to_the_collection(
         MONGO_SNAPSHOT="when_needed",
         MONGO_WATCH_OPERATIONS="insert,update,replace,delete,drop,rename,dropDatabase,"
         "snapshotBegin,snapshotEnd",
+        **CHECKLIST.settings,
     )
     users, staging = deployment.db["people"], deployment.db["staging"]
     users.insert_many({"_id": each, "n": 0} for each in (*range(20), *IDS))

@@ -5,6 +5,7 @@ import os
 
 import bson
 import pytest
+from tests.support.checklist import CHECKLIST
 from tests.support.forked import ForkedProcess
 from tests.support.jetstream import ask_jetstream, bucket_keys, change_stream, read_messages
 from tests.support.waiting import wait_until
@@ -105,7 +106,9 @@ def test_verify_and_tail_find_events_that_a_subject_transform_has_moved(deploy):
 @pytest.mark.parametrize("payload", ["event", "document"])
 def test_verify_includes_events_published_under_an_earlier_subject_layout(deploy, payload):
     """Consumers have received those events, so their documents must not be reported missing."""
-    deployment = deploy(collections=("users",), make_stream=False, NATS_PAYLOAD=payload)
+    deployment = deploy(
+        collections=("users",), make_stream=False, NATS_PAYLOAD=payload, **CHECKLIST.settings
+    )
     earlier = "{stream}.{partition:2}.{id}.{collection}.{operation}"
     connector = deployment.start_ready(NATS_SUBJECT=earlier)
     users, ids = deployment.db["users"], [0, "0", "users", "a.b", "x" * 999, bson.ObjectId(), 7]

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 from tests.integration.checking import create_stream, run_check
+from tests.support.checklist import UNLIMITED
 from tests.support.credentials import Operator
 from tests.support.jetstream import (
     ask_jetstream,
@@ -219,7 +220,7 @@ def test_the_retention_of_a_stream_that_mnc_did_not_create_is_never_changed(depl
     The bucket for large payloads gets the stream's actual limits, so no payload expires before its
     event.
     """
-    deployment = deploy(nats_server=start_own_nats(), collections=["users"])
+    deployment = deploy(nats_server=start_own_nats(), collections=["users"], retention=UNLIMITED)
     change_stream(deployment.nats_url, deployment.stream, max_age=7200 * _NS)
     deployment.settings["NATS_STREAM_MAX_AGE"] = "1m"
     connector = deployment.start_ready()

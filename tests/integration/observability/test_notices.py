@@ -39,7 +39,7 @@ def test_a_cluster_publishes_each_operator_notice_only_once(deploy, start_own_na
     error, but must not publish the notice again.
     """
     server = start_own_nats()
-    settings = {"NATS_NOTICES": "true", "NATS_STREAM_NAME": "cs"}
+    settings = {"NATS_NOTICES": "true", "NATS_STREAM_NAME": "cs", "NATS_STREAM_MAX_AGE": "7d"}
     deployment = deploy(nats_server=server, make_stream=False, **settings)
     deployment.stream = "cs"
     deployment.db["users"].insert_many([{}, {}])

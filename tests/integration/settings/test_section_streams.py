@@ -5,6 +5,7 @@ from typing import NamedTuple
 
 import pytest
 from tests.integration.checking import run_check
+from tests.support.checklist import CHECKLIST
 from tests.support.deployment import DUPLICATE_WINDOW_S, TOKENS, Deployment
 from tests.support.forked import run_mnc
 from tests.support.jetstream import ask_jetstream, create_stream, read_messages
@@ -38,7 +39,7 @@ def split(deploy, tmp_path):
     )
     stream = f"{made.stream}_pay"
     path.write_text(f'[[collections]]\nmatch = "pay_*"\nnats_stream_name = "{stream}"\n')
-    create_stream(made.nats_url, stream, duplicate_window_s=DUPLICATE_WINDOW_S)
+    create_stream(made.nats_url, stream, duplicate_window_s=DUPLICATE_WINDOW_S, retention=CHECKLIST)
     yield _Split(made, stream, made.new_oracle(collections=["pay_in"], stream=stream))
     made.kill()
     for name in (stream, f"OBJ_{stream}_payloads"):

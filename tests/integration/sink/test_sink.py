@@ -13,6 +13,7 @@ import psycopg
 import pytest
 from bson import Decimal128, ObjectId
 from pymongo import MongoClient
+from tests.support.checklist import CHECKLIST
 from tests.support.consumers import copy_clients, run_tool
 from tests.support.guarded import DATABASE, guarded_mongod
 from tests.support.jetstream import ask_jetstream
@@ -407,6 +408,7 @@ def test_a_sink_set_up_from_the_manual_stays_correct_when_each_component_crashes
             NATS_SERVER_URL=nats.url.replace("//", "//mnc:for-mnc@"),
             NATS_STREAM_NAME="cs",
             **settings_for_a_sink(),
+            **CHECKLIST.settings,
         )
         shell = _Shell(deployment, start_process, tmp_path, {4222: nats.port, 5432: postgres.port})
         _, connector, _ = map(shell.run, (publish + snapshot).splitlines())
