@@ -17,7 +17,8 @@ Each language has a worker program with this protocol:
 - It writes each new phase to standard error, as in `phase: running`.
 - It prints a line with the change for each step: `began`, `handled` or `skipped`. The replicas of
   a service append to one file, which therefore has the true order.
-- It shuts down at SIGTERM. After an error, it prints that and exits with 1.
+- It shuts down at SIGTERM, once it has written `started: PID` to standard error. After an error, it
+  prints that and exits with 1.
 """
 
 import json
@@ -107,13 +108,22 @@ class Service:
         self._journal, self._errors = journal, journal.with_suffix(".errors")
         self.replicas = {}
         """The processes by their ids."""
+        self._announcing = []
+        """The replicas with this service's own program. Those of old releases don't announce."""
 
     def add_replica(self, command=None, **options):
         arguments = [*(command or self._command), json.dumps(self._options | options)]
         with self._journal.open("ab") as stdout, self._errors.open("ab") as stderr:
             process = start_program(arguments, output=stdout.fileno(), errors=stderr.fileno())
         self.replicas[process.pid] = process
+        if command is None:
+            self._announcing.append(process)
         return process
+
+    def has_started(self):
+        """Return whether each running replica handles SIGTERM, even one that has had no work."""
+        running = (it for it in self._announcing if it.poll() is None)
+        return all(f"started: {it.pid}\n" in self.log for it in running)
 
     def steps(self, step=None, **fields):
         *lines, _ = self._journal.read_bytes().split(b"\n")
@@ -182,7 +192,7 @@ class Services(list):
         return self
 
     def stop(self):
-        for each in self:
+        for each in self.wait(Service.has_started, "the replicas to start"):
             for process in each.replicas.values():
                 process.terminate()
         return self.expect_exit(0)

@@ -123,6 +123,7 @@ func main() {
 		nats.RetryOnFailedConnect(true), nats.MaxReconnects(-1), nats.ReconnectWait(100*time.Millisecond)))))
 	ctx, stop := signal.NotifyContext(context.Background(), syscall.SIGTERM)
 	defer stop()
+	log.Println("started:", os.Getpid())
 	if options.Decodes {
 		messages := must(must(js.OrderedConsumer(ctx, "cs", jetstream.OrderedConsumerConfig{})).Messages())
 		for {

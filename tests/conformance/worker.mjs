@@ -71,6 +71,7 @@ if (decodes) {
 }
 const stop = new AbortController();
 process.once("SIGTERM", () => stop.abort());
+writeSync(2, `started: ${process.pid}\n`);
 const state = new WorkerState();
 showPhases(state);
 await work(connection, "cs", collection, name, handle, {

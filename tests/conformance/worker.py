@@ -79,6 +79,7 @@ async def main():
         async for message in (await jetstream.subscribe(">", stream="cs")).messages:
             report("handled", await mnc_client.decode(jetstream, message))
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stop.set)
+    os.write(2, f"started: {os.getpid()}\n".encode())
     show_phases(state := mnc_client.WorkerState())
     await mnc_client.work(
         jetstream,

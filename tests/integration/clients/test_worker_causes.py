@@ -79,7 +79,11 @@ def test_only_an_invalid_change_is_given_up_and_at_once(options, unlinked, serve
     services.expect({*range(20)} - invalid).wait(
         lambda it: not _consumer(it, unlinked).backlog, "the acknowledgements"
     )
-    for each in services.stop():
+    for each in services.pull(unlinked, replicas=2):
+        # In turn, because simultaneous updates of a consumer can overwrite the count.
+        for replica in each.replicas.values():
+            replica.terminate()
+            assert replica.wait(TIMEOUT_S) == 0, each.log
         skipped = sorted((int(it["key"]), it["attempt"]) for it in each.steps("skipped"))
         assert skipped == [(it, 1) for it in sorted(invalid)], each.name
         assert "leaves the changes" not in each.log
