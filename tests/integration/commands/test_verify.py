@@ -5,7 +5,7 @@ import os
 
 import bson
 import pytest
-from tests.support.checklist import CHECKLIST
+from tests.support.checklist import CHECKLIST, UNLIMITED
 from tests.support.forked import ForkedProcess
 from tests.support.jetstream import ask_jetstream, bucket_keys, change_stream, read_messages
 from tests.support.waiting import wait_until
@@ -36,7 +36,8 @@ def test_verify_reports_missing_extra_and_changed_documents_after_messages_are_l
     connector = deployment.start_ready()
     users, state = deployment.db["users"], tmp_path / "state"
     command = ("verify", "--json", "--state-dir", str(state))
-    ids = ["ann", "gone", 1.5, bson.ObjectId(), {"a": [1, None]}, bson.Decimal128("0.1"), "x" * 300]
+    # Without the collection's first event, its documents might only have expired.
+    ids = ["gone", "ann", 1.5, bson.ObjectId(), {"a": [1, None]}, bson.Decimal128("0.1"), "x" * 300]
     users.insert_many([{"_id": it, "visits": 0} for it in ids])
     with deployment.writer(seed=1) as writer:
         writer.wait_for_events(50)
@@ -148,7 +149,7 @@ def test_verify_finds_no_differences_after_a_switch_to_canonical_extended_json(d
 
 def test_verify_prints_the_first_ten_differences_and_counts_the_rest(deploy, tmp_path):
     """With `--json`, every difference is printed on its own line."""
-    deployment = deploy(collections=("users",))
+    deployment = deploy(collections=("users",), retention=UNLIMITED)
     deployment.start_ready()
     deployment.db["users"].insert_many({"_id": f"u{number:02}"} for number in range(15))
     _lose(deployment, "users.insert.u14")
