@@ -19,6 +19,7 @@ from itertools import product
 
 import click
 from tests.support.connector import ConnectorProcess
+from tests.support.servers import FEW_OPEN_FILES
 from tests.support.waiting import wait_until
 
 from bench.figures import print_medians
@@ -28,6 +29,9 @@ from bench.servers import Servers, fresh_servers
 _START_S = 600.0
 _LOOK_S = 1.0
 """Reading the long logs more often would disturb the measurement."""
+
+_CREATED_AT_ONCE = 2000
+"""Collections between two flushes, which keep mongod below its limit of open files."""
 
 _SETTLE_S = 15.0
 """Each lane saves its checkpoint within about ten seconds of its start."""
@@ -85,7 +89,7 @@ def main(
 
 def _measure(size: int, count: int, databases: int, rest_s: float) -> Sequence[float]:
     """Return the figures for `_COLUMNS`."""
-    with fresh_servers() as servers:
+    with fresh_servers(mongod_args=FEW_OPEN_FILES) as servers:
         _create(servers, count, databases)
         entries = ["tenant_*.*"] if databases else [f"c{index}" for index in range(count)]
         first, when_new = _start(servers, entries, size, count)
@@ -103,7 +107,9 @@ def _create(servers: Servers, count: int, databases: int) -> None:
         servers.client[name].create_collection(f"c{index // (databases or 1)}")
 
     with ThreadPoolExecutor(8) as threads:
-        list(threads.map(create, range(count)))
+        for first in range(0, count, _CREATED_AT_ONCE):
+            list(threads.map(create, range(first, min(first + _CREATED_AT_ONCE, count))))
+            servers.client.admin.command("fsync")
 
 
 def _start(

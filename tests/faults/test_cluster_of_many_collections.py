@@ -8,6 +8,7 @@ from uuid import uuid4
 import pytest
 from tests.support.cluster import SIZE, Cluster
 from tests.support.released import EACH_RELEASE, released_version
+from tests.support.servers import FEW_OPEN_FILES
 from tests.support.soak import SOAK, note_measurement
 from tests.support.waiting import wait_until
 
@@ -15,12 +16,6 @@ _PREFIX = "invoices_of_customer_"
 
 _WOKEN = 6
 """How many of the quiet collections get one event at each fault."""
-
-_FEW_OPEN_FILES = (
-    *("--setParameter", "wiredTigerFileHandleCloseIdleTime=2"),
-    *("--setParameter", "wiredTigerFileHandleCloseScanInterval=1"),
-)
-"""A collection has two files, and by default mongod keeps them open for ten minutes or more."""
 
 
 def _share(instance):
@@ -77,7 +72,7 @@ def test_a_cluster_with_many_collections_survives_failovers_and_a_wiped_disk(  #
     names = [f"{_PREFIX}{uuid4().hex}" for _ in range(count)]
     busy, woken = names[: count // 100], names[-_WOKEN:]
     deployment = deploy(
-        mongod=start_own_mongod(oplog_size_mb=2048, extra_args=_FEW_OPEN_FILES),
+        mongod=start_own_mongod(oplog_size_mb=2048, extra_args=FEW_OPEN_FILES),
         nats_server=start_own_nats(extra_config=f"max_payload: {max_payload_bytes}"),
         collections=[*busy, *woken],
         MONGO_WATCH_COLLECTIONS=f"{_PREFIX}*",

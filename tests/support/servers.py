@@ -16,6 +16,12 @@ from mnc.embedded.servers import MongodProcess, ServerProcess, on_any_port
 FAIL_POINTS = ("--setParameter", "enableTestCommands=1")
 """Lets mongod accept `configureFailPoint`."""
 
+FEW_OPEN_FILES = (
+    *("--setParameter", "wiredTigerFileHandleCloseIdleTime=2"),
+    *("--setParameter", "wiredTigerFileHandleCloseScanInterval=1"),
+)
+"""A collection has two files, and by default mongod keeps them open for ten minutes or more."""
+
 _RELOADED = "Reloaded server configuration"
 
 _START_TIMEOUT_S = 60.0
