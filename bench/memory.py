@@ -160,7 +160,7 @@ def measure_memory(
     """
     with fresh_servers() as servers:
         servers.environment = environment
-        servers.retention = CHECKLIST._replace(max_bytes=0)  # however much the bench writes
+        servers.retention = CHECKLIST._replace(max_bytes=0)  # a full stream would stall the run
         servers.create_stream()
         began_at = time.monotonic()
         connector, events = scenario(servers, megabytes)

@@ -77,7 +77,7 @@ def main(*, seconds: float, collections: int) -> None:
     """Print the highest sustainable rate."""
     names = [f"c{index}" for index in range(collections)]
     with fresh_servers() as servers:
-        servers.retention = CHECKLIST._replace(max_bytes=0)  # however much the bench writes
+        servers.retention = CHECKLIST._replace(max_bytes=0)  # a full stream would stall the run
         servers.create_stream()
         connector = servers.start(names)
         connector.wait_ready()

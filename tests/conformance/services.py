@@ -109,7 +109,7 @@ class Service:
         self.replicas = {}
         """The processes by their ids."""
         self._announcing = []
-        """The replicas with this service's own program. Those of old releases don't announce."""
+        """The replicas that write `started: PID`, which the programs of old releases don't."""
 
     def add_replica(self, command=None, **options):
         arguments = [*(command or self._command), json.dumps(self._options | options)]
