@@ -38,13 +38,6 @@ _TESTS = (
 )
 """Paths in the release. A test that calls `mnc.cli.run` would run the release's own code."""
 
-_PREVIOUS_OPERATIONS = "export MONGO_WATCH_OPERATIONS=insert,update,replace,delete\n"
-
-_RUN_THE_SINK = """
-sys.argv[1:] = [f"--nats-url={sys.argv[1]}", f"--postgres-url={sys.argv[2]}", collection]
-main()
-"""
-
 _IMPORT_GUARD = """
 if "tests.compatibility.plugin" not in __import__("sys").modules:
     raise ImportError("a program under test has imported the release's mnc, not the current one")
@@ -93,23 +86,9 @@ def _add_release(checkout, release):
     with (release / "src" / "mnc" / "__init__.py").open("a") as package:
         package.write(_IMPORT_GUARD)
     _use_current_versions(checkout, release)
-    _take_upgrade_steps(checkout)
     shutil.copytree(Path(__file__).parent, checkout / "tests/compatibility", dirs_exist_ok=True)
     if missing := [path for path in _TESTS if not (checkout / path).exists()]:
         sys.exit(f"mnc: the last release has no {missing[0]}; update _TESTS in {__file__}")
-
-
-def _take_upgrade_steps(checkout):
-    """Follow docs/upgrading.md where an expected failure would hide a break, or isn't certain."""
-    tutorial = checkout / "docs" / "tutorial.md"
-    text = tutorial.read_text().replace("export ", f"{_PREVIOUS_OPERATIONS}export ", 1)
-    # In a terminal, `mnc status` may have further sections.
-    tutorial.write_text(text.replace("\n\nWorkers\n", "\n…\nWorkers\n"))
-    # A test meets the denial only if it lasts until the first freshness signal.
-    settings, subject = checkout / "docs" / "settings.md", '    "cs_deadletter.*"\n'
-    settings.write_text(settings.read_text().replace(subject, f'{subject}    "cs_freshness"\n', 1))
-    example = checkout / "examples" / "python" / "copy_table.py"
-    example.write_text(example.read_text().partition("main(\n")[0] + _RUN_THE_SINK)
 
 
 def _use_current_versions(checkout, release):
