@@ -234,11 +234,18 @@ def test_egress_takes_rules_and_single_ports(everything):
     assert policy["spec"]["egress"][1:] == [{"ports": [port]}, rule]
 
 
-def test_extra_objects_are_rendered_as_templates(tmp_path):
-    secret = {"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "{{ .Release.Name }}-a"}}
+def test_only_extra_objects_that_are_strings_are_rendered_as_templates(tmp_path):
+    """Helm would replace the placeholders of an ExternalSecret with nothing."""
+    uri = "mongodb://{{ .user }}:{{ .password | urlquery }}@mongo-0/shop"
+    external = {"apiVersion": "external-secrets.io/v1", "kind": "ExternalSecret"}
+    external |= {
+        "metadata": {"name": "a"},
+        "spec": {"target": {"template": {"data": {"uri": uri}}}},
+    }
     text = "apiVersion: v1\nkind: Secret\nmetadata:\n  name: {{ .Release.Name }}-b"
-    manifests = templated({"extraObjects": [secret, text]}, tmp_path)
-    assert {("Secret", "mnc-a"), ("Secret", "mnc-b")} <= set(map(_identity, manifests))
+    manifests = templated({"extraObjects": [external, text]}, tmp_path)
+    assert external in manifests
+    assert ("Secret", "mnc-b") in map(_identity, manifests)
 
 
 def test_the_chart_ships_the_dashboard(everything):

@@ -1,6 +1,6 @@
 {{- if include "mnc.enabled" . }}
 {{- range .Values.extraObjects }}
 ---
-{{ tpl (kindIs "string" . | ternary . (toYaml .)) $ }}
+{{ if kindIs "string" . }}{{ tpl . $ }}{{ else }}{{ toYaml . }}{{ end }}
 {{- end }}
 {{- end }}
