@@ -1,23 +1,35 @@
 """A checkpoint collection is recognised by whichever document mnc writes first."""
 
+from contextlib import aclosing
+
 import trio
 
+from mnc.config import Selection
 from mnc.model import NO_MESSAGE, GroupId, GroupRecord, Namespace, ResumeToken
 from mnc.mongo.checkpoints.checkpoint_store import MongoCheckpointStore
 from mnc.mongo.checkpoints.group_register import MongoGroupRegister
 from mnc.mongo.checkpoints.heartbeats import MongoHeartbeats, Usage
-from mnc.mongo.read.contents import Content, contents
+from mnc.mongo.read.contents import checkpoint_collections
+from mnc.mongo.read.discovery import MongoDiscoverySource
 from mnc.position.model import LaneProgress, Position
 from mnc.problems import Kind
 
 
 async def test_checkpoint_collections_are_told_from_similar_and_empty_ones(mongo_connection):
+    """Discovery's change stream has the first checkpoint of a known collection, but no data."""
     database = mongo_connection.database
+    holding = ["position", "loss", "heartbeat", "group"]
+    names = [*holding, "shop_resume_tokens", *(f"missing_{number}" for number in range(20))]
+    known = [Namespace(database.name, name) for name in names]
+    source = MongoDiscoverySource(mongo_connection, Selection.of(["*"], database=database.name))
+    since = (await source.current_token()).cluster_time
     users = Namespace(database.name, "users")
 
     def store(name):
         return MongoCheckpointStore(mongo_connection, collection=name, stream_of=lambda _: "cs")
 
+    similar = {"_id": {"kind": "store", "stream": "cs"}, "token": "x"}
+    await trio.to_thread.run_sync(database["shop_resume_tokens"].insert_one, similar)
     first = LaneProgress(position=Position(token=ResumeToken.before(5)), stream_seq=NO_MESSAGE)
     await store("position").create(users, first)
     await store("loss").losses.record(Kind.STREAM_LOST, users, since_s=1, until_s=2)
@@ -27,12 +39,12 @@ async def test_checkpoint_collections_are_told_from_similar_and_empty_ones(mongo
     await register.store(
         GroupRecord(group=GroupId("g"), generation=1, voters=frozenset(), state=b"")
     )
-    similar = {"_id": {"kind": "store", "stream": "cs"}, "token": "x"}
-    await trio.to_thread.run_sync(database["shop_resume_tokens"].insert_one, similar)
-    expected = {
-        **dict.fromkeys(("position", "loss", "heartbeat", "group"), Content.CHECKPOINTS),
-        **dict.fromkeys((f"missing_{number}" for number in range(20)), Content.NOTHING),
-        "shop_resume_tokens": Content.DATA,
-    }
-    found = await contents(mongo_connection, [Namespace(database.name, it) for it in expected])
-    assert {it.collection: content for it, content in found.items()} == expected
+    found = await checkpoint_collections(mongo_connection, known)
+    assert {it.collection for it in found} == {*holding}
+
+    inserted = {}
+    async with aclosing(await source.open(known, since=since)) as stream:
+        while holding[-1] not in inserted:
+            events = (await stream.next_reply(batch_size=100)).events
+            inserted |= {it["ns"]["coll"]: None for it in events if it["operationType"] == "insert"}
+    assert [*inserted] == holding

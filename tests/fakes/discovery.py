@@ -9,7 +9,6 @@ from tests.fakes.values import DATABASE
 from mnc.config import CollectionSettings
 from mnc.model import Namespace
 from mnc.mongo.read.change_stream import StartAt
-from mnc.mongo.read.contents import Content
 from mnc.service.arrivals import Arrivals
 from mnc.service.discovery import DatabaseDiscovery
 from mnc.service.release import Releaser
@@ -71,8 +70,8 @@ class FakeDiscoverySource:
         wants = self._wants if among is None else among.__contains__
         return list(filter(wants, map(self._namespace, self._oplog.collections())))
 
-    async def contents(self, of):
-        return {it: self._oplog.contents.get(it.collection, Content.DATA) for it in of}
+    async def checkpoint_collections(self, among):
+        return {it for it in among if it.collection in self._oplog.with_checkpoints}
 
     async def open(self, known, *, since):
         stream = await self._oplog.open((), start=StartAt(since))

@@ -25,7 +25,6 @@ from mnc.errors import (
     SourceUnavailableError,
 )
 from mnc.model import DISCOVERY_NAME, ClusterTime, Namespace, ResumeToken
-from mnc.mongo.read.contents import Content
 from mnc.position.model import LaneProgress, Marker, Position
 from mnc.service.discovery import Discovery
 from mnc.service.reader_stalls import ReaderStallWatch
@@ -137,13 +136,13 @@ async def test_existing_collections_that_match_a_glob_are_found_at_the_first_sta
 @virtual_time
 async def test_globs_skip_checkpoint_collections_but_not_a_later_collection_of_that_name():
     world = _World(entries=("*",))
-    world.oplog.contents = dict.fromkeys(("old", "new"), Content.CHECKPOINTS)
+    world.oplog.with_checkpoints = {"old", "new"}
     world.write("old")
     await world.run_for(4, lambda: [world.write(name) for name in ("old", "new", "users")])
     assert world.heard == {"users"}
     await world.run_for(4, lambda: world.oplog.drop("old"))
     assert world.heard == {"users"}
-    del world.oplog.contents["old"]
+    world.oplog.with_checkpoints.remove("old")
     await world.run_for(4, lambda: world.write("old"))
     assert world.heard == {"users", "old"}
 

@@ -22,5 +22,5 @@
 | `document_lookup` | many documents by `_id` |
 | `paging` | all pages of a query's result |
 | `discovery` | the collections that the settings match or name |
-| `contents` | whether a collection is empty, or holds any connector's checkpoints |
+| `contents` | whether a collection holds any connector's checkpoints |
 """

@@ -5,7 +5,7 @@ skip these collections. A checkpoint collection has only mnc's documents, so its
 """
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from enum import Enum, auto
+from collections.abc import Set as AbstractSet
 from itertools import groupby
 from typing import Final
 
@@ -14,15 +14,6 @@ from pymongo.errors import OperationFailure
 from mnc.concurrency.fan_out import for_each
 from mnc.model import Namespace
 from mnc.mongo.connection.client import Client, MongoConnection
-
-
-class Content(Enum):
-    """What a collection holds."""
-
-    NOTHING = auto()
-    CHECKPOINTS = auto()
-    DATA = auto()
-
 
 _SIGNATURES: Final = (
     ("_id.stream", "_id.database", "_id.collection", "token", "streamSeq"),
@@ -43,20 +34,33 @@ _IS_OWN: Final = {
     ]
 }
 
+INSERTS_OWN_DOCUMENT: Final = {
+    "operationType": "insert",
+    "fullDocument._id": {"$type": "object"},
+    "$or": [
+        {f"fullDocument.{field}": {"$exists": True} for field in fields} for fields in _SIGNATURES
+    ],
+}
+"""Matches the change event with which an empty collection may become a checkpoint collection.
+
+This is a query, because MongoDB can't apply an expression on `fullDocument` to the oplog. It would
+first turn every insert into an event.
+"""
+
 _TOGETHER: Final = 16
 """How many collections one command reads. Atlas' small tiers allow 50 stages in a pipeline."""
 
 
-async def contents(
-    connection: MongoConnection, namespaces: Collection[Namespace]
-) -> Mapping[Namespace, Content]:
-    """Return what each collection holds. Raises SourceError."""
-    found = dict.fromkeys(namespaces, Content.NOTHING)
+async def checkpoint_collections(
+    connection: MongoConnection, among: Collection[Namespace]
+) -> AbstractSet[Namespace]:
+    """Return the collections that hold checkpoints now. Raises SourceError."""
+    found = set[Namespace]()
 
     async def read(part: Sequence[Namespace]) -> None:
         found.update(await connection.ask_source(_read, connection.client, part))
 
-    await for_each(list(_parts(namespaces)), read)
+    await for_each(list(_parts(among)), read)
     return found
 
 
@@ -67,8 +71,8 @@ def _parts(namespaces: Iterable[Namespace]) -> Iterable[Sequence[Namespace]]:
             yield of_database[at : at + _TOGETHER]
 
 
-def _read(client: Client, part: Sequence[Namespace]) -> Mapping[Namespace, Content]:
-    """Return the content of the collections that aren't empty, which are in one database."""
+def _read(client: Client, part: Sequence[Namespace]) -> Sequence[Namespace]:
+    """Return the checkpoint collections among `part`, which is in one database."""
 
     def first_document(index: int) -> list[Mapping[str, object]]:
         return [{"$limit": 1}, {"$project": {"_id": {"$literal": index}, "isOwn": _IS_OWN}}]
@@ -85,9 +89,6 @@ def _read(client: Client, part: Sequence[Namespace]) -> Mapping[Namespace, Conte
         if error.timeout:
             raise
         if len(part) == 1:
-            return {part[0]: Content.DATA}  # its lane reports the error, if there is one
-        return {name: content for it in part for name, content in _read(client, [it]).items()}
-    return {
-        part[it["_id"]]: Content.CHECKPOINTS if it["isOwn"] else Content.DATA
-        for it in reply["cursor"]["firstBatch"]
-    }
+            return []  # its lane reports the error, if there is one
+        return [found for namespace in part for found in _read(client, [namespace])]
+    return [part[it["_id"]] for it in reply["cursor"]["firstBatch"] if it["isOwn"]]

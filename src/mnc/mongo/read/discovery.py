@@ -22,7 +22,7 @@ from mnc.mongo.filters.names import NAME, has_collection, is_among
 from mnc.mongo.filters.pipeline import Stage
 from mnc.mongo.read.change_source import MongoChangeSource
 from mnc.mongo.read.change_stream import MongoChangeStream, StartAt
-from mnc.mongo.read.contents import Content, contents
+from mnc.mongo.read.contents import INSERTS_OWN_DOCUMENT, checkpoint_collections
 from mnc.mongo.read.documents import collection_kinds
 from mnc.mongo.read.event_names import SELECTED_DATABASE
 
@@ -35,8 +35,8 @@ async def watched_collections(
 ) -> Sequence[Namespace]:
     """Like `matching_collections`, but without the checkpoint collections that globs skip."""
     matching = await matching_collections(connection, selections)
-    held = await contents(connection, {*matching}.difference(selections.names))
-    return [it for it in matching if held.get(it) is not Content.CHECKPOINTS]
+    skipped = await checkpoint_collections(connection, {*matching}.difference(selections.names))
+    return [it for it in matching if it not in skipped]
 
 
 async def matching_collections(
@@ -98,21 +98,28 @@ class MongoDiscoverySource:
         await for_each([databases[at : at + _LISTED_TOGETHER] for at in parts], find)
         return list(filter(self._selection.wants if among is None else among.__contains__, found))
 
-    async def contents(self, of: Collection[Namespace]) -> Mapping[Namespace, Content]:
-        """Return what each collection holds now. Raises SourceError."""
-        return await contents(self._connection, of)
+    async def checkpoint_collections(self, among: Collection[Namespace]) -> AbstractSet[Namespace]:
+        """Return the collections that hold checkpoints now. Raises SourceError."""
+        return await checkpoint_collections(self._connection, among)
 
     async def open(self, known: Collection[Namespace], *, since: ClusterTime) -> MongoChangeStream:
         """Open a change stream of the matching collections, except for those in `known`.
 
-        The events that create, drop or rename a known collection are included. The events carry no
-        documents. Raises ForeignPositionError if `since` is in the future, and other SourceErrors.
-        If `since` has left the oplog, either this call or the first reply raises PositionLostError.
+        The events that create, drop or rename a known collection are included, and those that
+        insert a checkpoint. The events carry no documents.
+
+        Raises ForeignPositionError if `since` is in the future, and other SourceErrors. If `since`
+        has left the oplog, either this call or the first reply raises PositionLostError.
         """
         is_known = is_among([namespace.name_in(self._selection.database) for namespace in known])
+        is_new = {"$expr": _filter(self._selection, is_known)}
+        gets_checkpoint = {
+            **INSERTS_OWN_DOCUMENT,
+            "$expr": _filter(self._selection, is_known=False),
+        }
         kept = dict.fromkeys(("ns", "to", "operationType", "operationDescription.dropTarget"), 1)
         stages: list[Stage] = [
-            {"$match": {"$expr": _filter(self._selection, is_known)}},
+            {"$match": {"$or": [is_new, gets_checkpoint]}},
             # This keeps events small: they can't be too large, and a busy collection costs little.
             {"$project": {**kept, SELECTED_DATABASE: "$ns.db"}},
         ]

@@ -19,8 +19,6 @@ class NameHistory:
     """Whether any collection was renamed to this name, and so had documents without events."""
     was_vacant: bool = False
     """Whether a rename since the last drop has taken the name while no collection had it."""
-    has_insert: bool = False
-    """Whether any collection of this name got a document."""
 
 
 def add_events(
@@ -33,7 +31,6 @@ def add_events(
         operation = change["operationType"]
         for place, namespace in _collections(change):
             history = histories.setdefault(namespace, NameHistory())
-            history.has_insert |= operation == "insert"
             history.exists = place == "to" or operation not in {"drop", "rename"}
             if not history.exists:
                 history.renamed_at, history.was_vacant = None, False
