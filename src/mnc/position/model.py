@@ -174,6 +174,9 @@ class Marker:
     dropped and recreated, which distinguishes a lost checkpoint from a checkpoint that was deleted
     on purpose."""
     generation: BucketGeneration | None = None
+    hiding_digest: str | None = None
+    """The `Policy.hiding_digest` of the writer; None if unknown. The checkpoint has a copy, but
+    only the marker tells which of two overlapping instances has published last."""
     is_paused: bool = False
     """Whether the collection waits for `mnc resume`. The checkpoint has the pause as well, but is
     lost when its database is dropped."""
@@ -198,6 +201,7 @@ class Marker:
             connector=self.connector,
             checkpoints_id=self.checkpoints_id,
             generation=self.generation,
+            hiding_digest=self.hiding_digest,
             is_paused=self.is_paused,
             pause_changed_at=self.pause_changed_at,
             inherited_rewind=self.inherited_rewind,
