@@ -142,6 +142,8 @@ class LaneProgress:
     The documents may have arrived in between, with a rename. So the snapshot waits until the lane
     has passed this time. Otherwise consumers would discard the documents at the rename's event, and
     a lagging secondary might not have them yet."""
+    is_new_name: bool = False
+    """As in `Marker`."""
 
 
 class Extension(NamedTuple):
@@ -189,6 +191,9 @@ class Marker:
     began_empty: bool = False
     """Whether the collection had no documents before its first event in this stream, so that a sink
     which has read that event needs no snapshot."""
+    is_new_name: bool = False
+    """Whether only a glob matches the collection, and none of its documents was ever published; see
+    `mnc.position.new_names`."""
     is_released: bool = False
     """Whether the collection was dropped and released; see `mnc.position.release`."""
 
@@ -206,6 +211,7 @@ class Marker:
             pause_changed_at=self.pause_changed_at,
             inherited_rewind=self.inherited_rewind,
             began_empty=self.began_empty,
+            is_new_name=self.is_new_name,
             is_released=self.is_released,
         )
 
@@ -254,9 +260,12 @@ class StreamPosition:
     @property
     def progress(self) -> LaneProgress:
         """The progress of a lane that continues here."""
-        generation = None if self.marker is None else self.marker.generation
+        marker = self.marker
         return LaneProgress(
-            position=self.position, stream_seq=self.stream_seq, generation=generation
+            position=self.position,
+            stream_seq=self.stream_seq,
+            generation=None if marker is None else marker.generation,
+            is_new_name=marker is not None and marker.is_new_name,
         )
 
 
@@ -366,6 +375,8 @@ class SavedCheckpoint:
     """None if unknown; see `mnc.position.foreign.without_foreign_intervals`."""
     outcomes: tuple[Outcome, ...] = ()
     """At most one of each kind."""
+    is_new_name: bool = False
+    """As in `Marker`."""
 
     @property
     def is_provisional(self) -> bool:
