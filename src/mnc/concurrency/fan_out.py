@@ -14,6 +14,9 @@ Starting a collection takes 0.1 ms, so this blocks the event loop for about 2 ms
 there are thousands.
 """
 
+QUICK_ITEMS: Final = 500
+"""The `per_turn` for items that take a few microseconds, which is much less than a turn."""
+
 _AT_ONCE: Final = 64
 """The default concurrency: enough for `BatchedCalls` to coalesce requests, but low enough that
 large replies fit in memory and requests don't time out on a busy machine."""
@@ -21,11 +24,13 @@ large replies fit in memory and requests don't time out on a busy machine."""
 _Item = TypeVar("_Item")
 
 
-async def in_turns(items: Iterable[_Item]) -> AsyncIterator[_Item]:
+async def in_turns(
+    items: Iterable[_Item], *, per_turn: int = _ITEMS_PER_TURN
+) -> AsyncIterator[_Item]:
     """Yield `items`, and let other tasks run after every few of them."""
     for number, item in enumerate(items, 1):
         yield item
-        if number % _ITEMS_PER_TURN == 0:
+        if number % per_turn == 0:
             await trio.lowlevel.checkpoint()
 
 
