@@ -156,6 +156,9 @@ class Tab:
         """Load another page, with the same cookies."""
         self._do(self._page.goto(url))
 
+    def address(self):
+        return self._do(self._page.evaluate("location.href"))
+
     def cookies(self):
         return {it["name"]: it["value"] for it in self._do(self._page.context.cookies())}
 
@@ -175,6 +178,15 @@ class Tab:
             document.dispatchEvent(new Event("visibilitychange"));
         }"""
         self._do(self._page.evaluate(script, is_hidden))
+
+    def covered(self, selector):
+        """Return the texts of the elements that can't be clicked without scrolling."""
+        script = """all => all.filter(it => {
+            const { left, right, top, bottom } = it.getBoundingClientRect();
+            const isHit = y => it.contains(document.elementFromPoint((left + right) / 2, y));
+            return !(isHit(top + 1) && isHit(bottom - 1));
+        }).map(it => it.innerText)"""
+        return self._do(self._page.locator(selector).evaluate_all(script))
 
     def text_boxes(self, selector):
         """Return the `left`, `right`, `top` and `bottom` of each element's text, in pixels."""
@@ -197,6 +209,9 @@ class Tab:
                 await self._page.clock.fast_forward(2000)
 
         self._do(poll())
+
+    def focus(self, name):
+        self._do(self._page.get_by_role("button", name=name, exact=True).focus())
 
     def press(self, key):
         self._do(self._page.keyboard.press(key))

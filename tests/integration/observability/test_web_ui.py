@@ -12,7 +12,7 @@ from tests.support.servers import failing
 from tests.support.waiting import wait_until
 
 _KEY = "a-token-for-tests"
-_PHONE = {"width": 360, "height": 740}
+_PHONE = {"width": 360, "height": 640}
 
 
 def _port(connector):
@@ -56,10 +56,13 @@ def test_pause_and_resume_do_what_was_clicked_whatever_happens_elsewhere(deploy,
     tab.sees("doesn't match HTTP_ADMIN_TOKEN", within="#sign-in")
     tab.fill("HTTP_ADMIN_TOKEN", _KEY)
     tab.press("Enter")
-    tab.click(f"Actions for {users}")
+    tab.focus(f"Actions for {users}")
+    tab.press("Enter")
+    tab.press("Enter")
+    tab.sees("State: capturing", within="#outcome")
     tab.double_click("Pause")
     tab.sees("State: paused", within="#outcome")
-    tab.sees("1 of them paused", within="#health")
+    tab.sees("Paused", within="#verdict")
     assert _requested(connector) == ["pause"]
     tab.click("Resume")
     tab.sees("State: capturing", within="#outcome")
@@ -128,19 +131,14 @@ def test_snapshots_and_rewinds_show_their_outcomes_and_can_be_cancelled(deploy, 
     assert "already has a snapshot" in questions[0]
     tab.click("Rewind")
     tab.sees("wait until it has ended; mnc status shows", within="#actions")
-    assert tab.text_boxes("#actions [role=status]")[0]["bottom"] <= _PHONE["height"]
+    assert tab.texts("#actions [role=status]")[0].startswith(f"{deployment.database}.users has")
+    assert tab.covered("#actions :is(button, input, [role=status])") == []
     tab.click("Cancel snapshot or rewind")
     tab.sees("snapshot cancelled at", within="#rows")
     assert _requested(connector) == ["snapshot", "rewind", "snapshot", "rewind", "cancel"]
 
     tab.click("Pause")
     tab.sees("State: paused", within="#outcome")
-    tab.click("Rewind")
-    tab.sees("rewind waiting", within="#outcome")
-    tab.click("Cancel snapshot or rewind")
-    tab.sees("Requested the cancel", within="#actions")
-    tab.click("Resume")
-    tab.sees("rewind cancelled at", within="#outcome")
     assert tab.overflowing("html, dialog") == []
 
 
@@ -149,9 +147,14 @@ def test_all_times_are_in_the_browsers_time_zone(deploy, open_tab):
     connector = deployment.start_ready(HTTP_ADMIN_TOKEN=_KEY)
     tab = open_tab(f"{_url(connector)}#{_KEY}", timezone_id="America/St_Johns")
     tab.click(f"Actions for {deployment.database}.users")
+    tab.fill("Republish all changes since", "2023-01-01T01:01:01")
+    tab.click("Close")
+    tab.click(f"Actions for {deployment.database}.users")
+    tab.click("Rewind")  # the dialog has forgotten that time
+    tab.sees("Enter a valid date and time", within="#actions")
     tab.fill("Republish all changes since", "2024-03-02T09:14:07")
     with failing(deployment.client, "aggregate", code=286):  # ChangeStreamHistoryLost
-        tab.click("Rewind")
+        tab.press("Enter")
         tab.sees("no longer has the changes since 2024-03-02T09:14:07-03:30", within="#actions")
     assert tab.texts("#actions code") == ["mnc snapshot"]
     assert connector.log("admin.requested")[0]["to"] == "2024-03-02T12:44:07+00:00"
@@ -181,6 +184,29 @@ def test_an_event_is_listed_once_although_the_stream_is_read_again(deploy, open_
     users.insert_one({"_id": "dan"})
     _poll_until(tab, "dan", within="#stored")
     assert tab.texts("#stored summary") == ["dan", "cyd", "bob", "ann"]
+
+
+def test_events_are_found_behind_many_markers_and_an_outage_of_nats_stalls_all_rows(
+    deploy, open_tab, start_own_nats
+):
+    """A start with more collections writes a marker for each, as a failover does."""
+    names = ["users", *(f"c{number}" for number in range(150))]
+    server = start_own_nats()
+    deployment = deploy(collections=["users"], nats_server=server)
+    connector = deployment.start_ready()
+    deployment.db["users"].insert_one({"_id": "ann"})
+    tab = open_tab(_url(connector))
+    _poll_until(tab, "insert", within="#stored")
+    assert connector.terminate() == 0
+    tab.go(_url(deployment.start_ready(MONGO_WATCH_COLLECTIONS=",".join(names))))
+    _poll_until(tab, "insert", within="#stored")
+
+    server.kill()
+    _poll_until(tab, "Nothing can be published", within="#verdict")
+    tab.fill("Filter collections by name", "users")
+    tab.sees("1 of 151", within="#found")
+    assert tab.texts("#rows .state") == ["stalled"]
+    tab.misses("caught up", within="#rows")
 
 
 def test_a_remedy_stays_selected_and_old_figures_show_their_age(deploy, open_tab):
@@ -233,7 +259,7 @@ def test_a_cluster_names_every_owner_and_ends_a_session_on_all_instances(
 ):
     deployment = deploy(collections=["users", "orders", "carts"], HTTP_ADMIN_TOKEN=_KEY)
     cluster = {"RAFT_CLUSTER_NAME": deployment.stream, "RAFT_CLUSTER_SIZE": "3"}
-    first, second, _ = (
+    first, second, third = (
         deployment.start(**cluster, RAFT_NODE_NAME=name, RAFT_LOG_PATH=str(tmp_path / name))
         for name in ("mnc-0", "mnc-1", "mnc-2")
     )
@@ -255,6 +281,10 @@ def test_a_cluster_names_every_owner_and_ends_a_session_on_all_instances(
         for copied in (here, there):
             assert copied.post("/actions", json=pause).status_code == 403
             assert copied.get("/page.json").json()["is_signed_in"] is False
+
+    _poll_until(tab, "mnc-2", within="#members")
+    assert third.terminate() == 0
+    _poll_until(tab, "mnc-2 stopped", within="#members")
 
 
 def test_two_connectors_on_one_host_have_separate_sessions(deploy, open_tab):

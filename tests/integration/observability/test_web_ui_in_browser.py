@@ -8,6 +8,7 @@ import threading
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
+from urllib.parse import quote
 
 import pytest
 import trio
@@ -50,7 +51,7 @@ def fresh(monkeypatch):
 class FakeEvents:
     """The latest events of a small shop."""
 
-    problem = None
+    problem, is_loading = None, False
     operation = None
     """Replaces the operation of the newest event."""
 
@@ -110,7 +111,10 @@ def test_a_healthy_instance_shows_its_collections_and_latest_events(open_tab):
         assert tab.texts("tbody tr .name") == ["shop.orders", "shop.stock"]
         assert tab.texts("tbody tr .lag") == ["12 ms", "500 ms"]
         tab.sees("MONGO_QUERY=<b>, 1,200 events dropped")
-        assert tab.texts("#stored li")[0].split()[1:] == ["update", "shop.stock"]
+        tab.sees("Set HTTP_ADMIN_TOKEN to pause")
+        newest, older = (it.split() for it in tab.texts("#stored li")[:2])
+        assert newest == ["2026-03-02", "09:14:10", "update", "shop.stock"]
+        assert older == ["09:14:09", "insert", "shop.orders"]
         assert tab.texts("#stored details:visible") == []
 
 
@@ -125,7 +129,7 @@ def test_a_healthy_connector_fills_every_panel(open_tab):
     ]
     stream = {"stream": "cs", "oldest_event_age_s": 7 * 86400, "full_in_s": None, **usage}
     with serving(FakeProbes(lanes=lanes, state={"streams": [stream]}), events=FakeEvents()) as url:
-        tab = open_tab(url, viewport={"width": 1100, "height": 740})
+        tab = open_tab(url, viewport={"width": 1100, "height": 770})
         tab.sees("4 collections, no problems", within="#health")
         tab.sees("cs 2 GiB", within="#usage")
         tab.sees("shop.orders", within="#stored")
@@ -192,7 +196,7 @@ def test_an_outage_is_shown_until_the_server_is_back(open_tab, state, error):
         tab = open_tab(url)
         tab.sees("2 of 2 collections can't publish")
         tab.sees("shop.orders, shop.stock", within="#troubles")
-        tab.sees(error.message[1:], within="#troubles .problem")  # the UI capitalises it
+        tab.sees(error.message, within="#troubles .problem")
         tab.sees(error.remedy.replace("`", ""), within="#troubles .remedy")
         probes.lanes = [*map(collection, names)]
         tab.skip(2)
@@ -283,6 +287,9 @@ def test_a_cluster_shows_its_instances(open_tab):
         tab.sees("shop.users on mnc-1", within="tbody tr:last-child")
         tab.sees("paused", within="tbody tr:last-child .state")
         tab.sees("500 ms", within="tbody tr:last-child .lag")
+        tab.fill("Filter collections by name or owner", "MNC-0")
+        tab.sees("1 of 2", within="#found")
+        assert tab.texts("#rows .name") == ["shop.orders"]
 
 
 def test_streams_show_their_size_and_when_they_will_be_full(open_tab):
@@ -313,6 +320,25 @@ def test_a_thousand_collections_can_be_searched(open_tab):
         tab.fill("Filter collections by name", "C99")
         tab.sees("10 of 1,000", within="#found")
         assert len(tab.texts("tbody tr")) == 10
+
+
+def test_a_pasted_address_signs_in_or_says_why_not(open_tab):
+    """The page stays loaded if only the fragment changes. The browser encodes the space."""
+    key = "a tökén with 100%41"
+    with serving(FakeProbes(), admin=admin(key)) as url:
+        tab = open_tab(url)
+        tab.sees("Sign in to pause")
+        tab.go(f"{url}#wrong%")
+        tab.sees("doesn't match HTTP_ADMIN_TOKEN", within="#sign-in")
+        tab.go(f"{url}#{quote(key)}")
+        tab.sees("Sign out")
+        assert (tab.address(), tab.texts("dialog[open]")) == (url, [])
+    with serving(FakeProbes(), admin=admin(f"{KEY}%41")) as url:
+        tab.go(f"{url}#{KEY}%41")
+        tab.sees("Sign out")
+    with serving(FakeProbes()) as url:
+        tab.go(f"{url}#{KEY}")
+        tab.sees("HTTP_ADMIN_TOKEN isn't set", within="#sign-in")
 
 
 def test_the_layout_fits_a_phone_screen(open_tab):

@@ -29,13 +29,12 @@ export function setUpActions(refresh) {
   });
   byId("sign-in").addEventListener("submit", async (event) => {
     event.preventDefault();
-    const { problem = "" } = await post("sign-in", { token: byId("token").value }, NO_ANSWER);
-    showMessage(byId("sign-in"), problem);
-    if (problem) return;
-    byId("sign-in").close();
-    refresh();
+    await signIn([byId("token").value]).then(refresh);
   });
   byId("actions").addEventListener("submit", (event) => event.preventDefault());
+  byId("since").addEventListener("keydown", async ({ key, repeat }) => {
+    if (key === "Enter" && !repeat) await act("rewind", chosen).then(refresh);
+  });
   byId("actions").addEventListener("click", async (click) => {
     const { type, value: action, dataset } = click.target;
     if (type !== "button" || action === "close" || isDoubleClick(click)) return;
@@ -43,6 +42,7 @@ export function setUpActions(refresh) {
     else await act(action, chosen).then(refresh);
   });
   signInByAddress().then(refresh);
+  addEventListener("hashchange", () => signInByAddress().then(refresh));
   for (const dialog of document.querySelectorAll("dialog")) {
     dialog.querySelector("[value=close]").addEventListener("click", (click) => isDoubleClick(click) || dialog.close());
     dialog.addEventListener("close", () => {
@@ -59,21 +59,49 @@ function isDoubleClick({ detail }) {
 
 // `mnc up --demo` prints a URL with the token as its fragment.
 async function signInByAddress() {
-  const token = location.hash.slice(1);
+  const fragment = location.hash.slice(1);
   history.replaceState(null, "", location.pathname);
-  if (token) await post("sign-in", { token }, NO_ANSWER);
+  // A percent sign may be the browser's encoding of another character, or a part of the token.
+  if (fragment) await signIn(new Set([decoded(fragment), fragment]));
+}
+
+function decoded(text) {
+  try {
+    return decodeURIComponent(text);
+  } catch {
+    return text;
+  }
+}
+
+// Tries each of `tokens`. If none is accepted, the dialog says why.
+async function signIn(tokens) {
+  const dialog = byId("sign-in");
+  for (const token of tokens) {
+    const { problem, status } = await post("sign-in", { token }, NO_ANSWER);
+    if (!problem) {
+      showMessage(dialog, "");
+      return dialog.close();
+    }
+    showMessage(dialog, status === 404 ? "Nobody can sign in, because HTTP_ADMIN_TOKEN isn't set." : problem);
+  }
+  if (!dialog.open) dialog.showModal();
 }
 
 // `isSignedIn` is null if HTTP_ADMIN_TOKEN isn't set.
 export function showSession(isSignedIn) {
   byId("sign").hidden = isSignedIn === null;
-  setTexts(document, { "#sign": isSignedIn ? "Sign out" : "Sign in" });
+  const step = isSignedIn === null ? "Set HTTP_ADMIN_TOKEN" : "Sign in";
+  setTexts(document, {
+    "#sign": isSignedIn ? "Sign out" : "Sign in",
+    "#read-only": isSignedIn ? "" : `${step} to pause, resume, rewind or snapshot a collection here.`,
+  });
   document.body.classList.toggle("signed-in", Boolean(isSignedIn));
 }
 
 export function openActions(status) {
   chosen = status.collection;
   setTexts(document, { "#actions-name": chosen });
+  byId("since").value = "";
   showChosen(status);
   byId("actions").showModal();
 }
@@ -91,7 +119,10 @@ export function showChosen(status) {
 
 async function act(action, collection) {
   if (unanswered.has(collection)) return;
-  if (action === "rewind" && !byId("since").reportValidity()) return;
+  if (action === "rewind" && !byId("since").checkValidity()) {
+    byId("since").focus();
+    return showMessage(byId("actions"), "Enter a valid date and time to rewind to.");
+  }
   const isRewinding = requests.some((it) => it.action === "rewind" && it.count && !it.ended_at);
   if (action === "cancel" && isRewinding && !confirm(CANCEL_REWIND)) return;
   // The field has a local time, and the server wants one with a time zone.
@@ -122,7 +153,7 @@ async function post(path, fields, fallback) {
   try {
     const answer = await fetch(path, { method: "POST", body: JSON.stringify(fields), signal: request.signal });
     const body = await answer.json();
-    return answer.ok ? body : { problem: body.error ?? fallback };
+    return answer.ok ? body : { problem: body.error ?? fallback, status: answer.status };
   } catch {
     return { problem: fallback };
   } finally {

@@ -37,10 +37,14 @@ export function timeOfDay(time) {
   return localTime(time).slice(11);
 }
 
-// Leaves out today's date.
+// Returns a date such as "2026-03-02", or "" for today.
+export function earlierDate(time) {
+  const date = localTime(time).slice(0, 10);
+  return localTime(Date.now()).startsWith(date) ? "" : date;
+}
+
 export function recentTime(time) {
-  const isToday = new Date(time).toDateString() === new Date().toDateString();
-  return isToday ? timeOfDay(time) : localTime(time).replace("T", " ");
+  return `${earlierDate(time)} ${timeOfDay(time)}`.trim();
 }
 
 // The times keep their format, such as "2026-03-02T10:14:07+01:00", so that `mnc rewind` accepts them.

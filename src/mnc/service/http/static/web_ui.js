@@ -2,7 +2,7 @@
 
 import { chosen, openActions, setUpActions, showChosen, showSession } from "./actions.js";
 import { byId, setMessage, setTexts, showList } from "./dom.js";
-import { count, duration, numbers, rates, recentTime, requestLines, size, stateText, timeOfDay } from "./text.js";
+import { count, duration, earlierDate, numbers, rates, recentTime, requestLines, size, stateText, timeOfDay } from "./text.js";
 
 const INTERVAL_MS = 2000;
 const DIALOG_INTERVAL_MS = 500; // somebody is waiting for the outcome of a request
@@ -24,14 +24,18 @@ let request;
 
 // --- health --------------------------------------------------------------------------------------
 
-function verdict({ levels, paused, troubles, total }) {
+function verdict({ has_nats, members, levels, paused, troubles, total }) {
   const worst = troubles[0]?.level ?? "well";
+  // The other instances may still reach NATS.
+  if (!has_nats) return ["error", `Nothing can be published${members.length ? " by this instance" : ""}`, ""];
   // Only a problem's own remedy can say whether the pending changes are safe or lost.
   if (levels.error)
     return ["error", `${numbers.format(levels.error)} of ${count(total, "collection")} can't publish`, ""];
   if (worst === "error") return ["error", "This instance isn't ready", ""];
   if (troubles[0]?.severity === "critical") return ["error", "Needs attention now", ""];
-  if (worst === "warning") return ["warning", "Running with warnings", ""];
+  const isPaused = paused > 0 && paused === total;
+  if (worst === "warning") return ["warning", isPaused ? "Paused, with warnings" : "Running with warnings", ""];
+  if (isPaused) return ["busy", "Paused", "Nothing is published until a collection is resumed."];
   if (levels.starting) return ["starting", `${count(levels.starting, "collection")} starting`, ""];
   const rest = paused ? `${numbers.format(paused)} of them paused` : "no problems";
   return ["well", "Healthy", `${count(total, "collection")}, ${rest}.`];
@@ -89,6 +93,7 @@ function fillMember(item, member) {
   const facts = [
     member.is_here && "this instance",
     member.leads && "leader",
+    member.has_left && "stopped",
     !member.votes && "spare",
     count(member.collections, "collection"),
     member.silent_since && `not responding since ${recentTime(member.silent_since)}`,
@@ -232,12 +237,17 @@ function showEvents(events) {
   const distinct = new Map([...latestEvents, ...events.new].map((event) => [keyOf(event), event]));
   const newestFirst = (a, b) => b.stored_at_s - a.stored_at_s || b.stream_seq - a.stream_seq;
   latestEvents = [...distinct.values()].sort(newestFirst).slice(0, EVENTS);
-  showList(byId("stored"), latestEvents, { template: "event", keyOf, fill: fillEvent });
-  setMessage(byId("quiet"), events.problem ?? (latestEvents.length ? "" : "No events yet."));
+  // The newest event of each earlier day is headed by its date.
+  const dates = latestEvents.map((event) => earlierDate(event.stored_at_s * 1000));
+  const dated = latestEvents.map((event, index) => ({ ...event, date: dates[index] === dates[index - 1] ? "" : dates[index] }));
+  showList(byId("stored"), dated, { template: "event", keyOf, fill: fillEvent });
+  const none = events.is_loading ? "Loading…" : "No events are stored.";
+  setMessage(byId("quiet"), events.problem ?? (latestEvents.length ? "" : none));
 }
 
-function fillEvent(item, { stored_at_s, collection, operation, is_dead_letter, document_id, payload }) {
+function fillEvent(item, { date, stored_at_s, collection, operation, is_dead_letter, document_id, payload }) {
   setTexts(item, {
+    ".date": date,
     time: timeOfDay(stored_at_s * 1000),
     ".operation": operation,
     ".source": is_dead_letter ? `${collection}, dead letter` : collection,
