@@ -1,8 +1,10 @@
 """Formats events for `mnc tail` and `mnc up`: as a table, as tab-separated lines or as JSON."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime
 
+from rich.console import RenderableType
+from rich.padding import Padding
 from rich.table import Table
 from rich.text import Text
 
@@ -26,7 +28,7 @@ def json_line(event: ShownEvent) -> str:
 
     `id` is the document's `_id` in Extended JSON or, if the payload has none, the text of the id in
     the subject or a header. `lag_s` is null if it is unknown. Only dead letters have the field
-    `dead_letter`, which is their cause.
+    `dead_letter`, which is their cause. The clients' `restore_change` reads such a line.
     """
     change = event.change
     key = as_mapping(as_mapping(change).get("documentKey"))
@@ -37,6 +39,7 @@ def json_line(event: ShownEvent) -> str:
         "collection": event.collection,
         "id": key.get("_id", event.document_id),
         "lag_s": None if event.lag_s is None else round(event.lag_s, 6),
+        "headers": event.headers,
         "payload": change,
     }
     if event.dead_letter is not None:
@@ -85,6 +88,14 @@ def event_table(events: Iterable[ShownEvent], *, today: datetime) -> Table:
             format_lag(event.lag_s),
         )
     return table
+
+
+def history_lines(events: Iterable[ShownEvent], *, today: datetime) -> Iterator[RenderableType]:
+    """Yield each event's row of `event_table`, then its sequence number and changed fields."""
+    for event in events:
+        yield event_table([event], today=today)
+        details = Text(f"seq {event.stream_seq}", "dim")
+        yield Padding(Text.assemble(details, "  ", ", ".join(event.changed_paths)), (0, 0, 0, 14))
 
 
 def _time_of_day(time: datetime) -> str:

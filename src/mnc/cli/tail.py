@@ -12,7 +12,7 @@ import trio
 from mnc.cli.async_output import Output
 from mnc.cli.command_settings import command_settings, nats_settings, why_not_in_stream
 from mnc.cli.console import EscapingConsole
-from mnc.cli.event_format import event_table, json_line, plain_line
+from mnc.cli.event_format import event_table, history_lines, json_line, plain_line
 from mnc.cli.nats_connection import connected_stream
 from mnc.cli.options import collection_option
 from mnc.cli.output import tell
@@ -84,7 +84,8 @@ def tail(
     its lag behind the write in MongoDB. Piped, the fields are separated by tabs, and the lag is in
     milliseconds. If NATS is down or the stream doesn't exist yet, the command waits.
 
-    For the history of a document, use --from start --until-now --id ID.
+    For the history of a document, use --from start --until-now --id ID. On a terminal, --id also
+    shows each event's sequence number and changed fields.
     """
     if until_now and start is None:
         raise click.UsageError(
@@ -123,10 +124,13 @@ def tail(
     source: MessageSource = follower
     for wants in conditions:
         source = SelectedMessages(source, wants)
-    if as_json:  # no other format shows the payload
+    if as_json or (document_id is not None and sys.stdout.isatty()):  # these need the payload
         source = CompleteMessages(source, session)
     show = partial(_show, session, source, subjects, collection, count or sys.maxsize)
-    return trio.run(run_until_signal, partial(show, until_now=until_now, as_json=as_json))
+    format_events = _formatter(as_json=as_json, is_history=document_id is not None)
+    return trio.run(
+        run_until_signal, partial(show, format_events=format_events, until_now=until_now)
+    )
 
 
 def _belongs_to(history: History, message: StreamMessage) -> bool:
@@ -143,13 +147,13 @@ async def _show(
     collection: str | None,
     count: int,
     *,
+    format_events: Callable[[Sequence[ShownEvent]], str],
     until_now: bool,
-    as_json: bool,
 ) -> None:
     """Print at most `count` events."""
     output = Output(sys.stdout.fileno(), encoding=sys.stdout.encoding)
     read = partial(next_events, source, subjects.read, _notice, lambda: session.last_error)
-    format_events, shown = _formatter(as_json=as_json), 0
+    shown = 0
     async with trio.open_nursery() as nursery:
         await nursery.start(session.run)
         events = await read()
@@ -211,7 +215,7 @@ async def _find(
     return found
 
 
-def _formatter(*, as_json: bool) -> Callable[[Sequence[ShownEvent]], str]:
+def _formatter(*, as_json: bool, is_history: bool) -> Callable[[Sequence[ShownEvent]], str]:
     """Return a function that formats events as JSON, as columns on a terminal, or as lines."""
     if as_json:
         return lambda events: "".join(f"{json_line(event)}\n" for event in events)
@@ -220,8 +224,13 @@ def _formatter(*, as_json: bool) -> Callable[[Sequence[ShownEvent]], str]:
     console = EscapingConsole()
 
     def columns(events: Sequence[ShownEvent]) -> str:
+        today = datetime.now().astimezone()
+        parts = (
+            history_lines(events, today=today) if is_history else [event_table(events, today=today)]
+        )
         with console.capture() as captured:
-            console.print(event_table(events, today=datetime.now().astimezone()))
+            for part in parts:
+                console.print(part)
         return captured.get()
 
     return columns

@@ -1,6 +1,6 @@
 """Parses a message in the stream back into an event: its collection, operation, id and lag."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime
 
@@ -47,6 +47,7 @@ class ShownEvent(Object, frozen=True, kw_only=True):
     lag_s: float | None
     """The time from the write (MongoDB's clock) to storage (NATS' clock); None if unknown."""
     payload: bytes
+    headers: Mapping[str, str] = {}
 
     @property
     def change(self) -> object:
@@ -56,6 +57,32 @@ class ShownEvent(Object, frozen=True, kw_only=True):
         garbage collection and cache misses.
         """
         return parsed(self.payload)
+
+    @property
+    def changed_paths(self) -> Sequence[str]:
+        """The paths that an update has set, removed (`-path`) or shortened (`path[:length]`).
+
+        They are safe to print. There are none if the payload doesn't describe the update.
+        """
+        fields = as_mapping(self.change)
+        is_envelope = "_id" not in fields and "op" in fields
+        if self.operation != "update" or not (is_envelope or "operationType" in fields):
+            return ()
+        update = as_mapping(fields.get("updateDescription"))
+        if isinstance(updated := update.get("updatedFields"), str):  # in Debezium's envelope
+            updated = parsed(updated.encode())
+        removed = [f"-{path}" for path in _as_list(update.get("removedFields"))]
+        shortened = [_as_slice(as_mapping(it)) for it in _as_list(update.get("truncatedArrays"))]
+        return [printable(path) for path in (*as_mapping(updated), *removed, *shortened)]
+
+
+def _as_list(value: object) -> Sequence[object]:
+    return value if isinstance(value, list) else ()
+
+
+def _as_slice(array: Mapping[str, object]) -> str:
+    length = array.get("newSize", array.get("size"))
+    return f"{array.get('field')}[:{as_mapping(length).get('$numberInt', length)}]"
 
 
 def read_event(message: StreamMessage, read_subject: ReadSubject) -> ShownEvent:
@@ -86,6 +113,7 @@ def read_event(message: StreamMessage, read_subject: ReadSubject) -> ShownEvent:
         dead_letter=None if cause is None else printable(cause),
         lag_s=None if written_at_s is None else message.stored_at_s - written_at_s,
         payload=message.payload,
+        headers=message.headers,
     )
 
 

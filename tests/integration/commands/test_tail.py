@@ -237,6 +237,7 @@ def test_tail_filters_by_collection_and_starts_at_a_given_sequence_number(nats_s
         "collection": "my.users",
         "id": 2,
         "lag_s": None,
+        "headers": {},
         "payload": {"documentKey": {"_id": 2}},
     }
 

@@ -8,8 +8,9 @@ from bson import ObjectId, Timestamp
 from rich.console import Console
 from tests.unit.tail.messages import READ_SUBJECT, message, payload
 
-from mnc.cli.event_format import event_table, format_lag, json_line, plain_line
+from mnc.cli.event_format import event_table, format_lag, history_lines, json_line, plain_line
 from mnc.encode.event import Encoder
+from mnc.encode.payloads import payload_writer
 from mnc.tail.parsing import read_event
 
 
@@ -123,3 +124,30 @@ def test_a_terminal_of_80_columns_shows_long_operations_and_object_ids_in_full()
     with console.capture() as capture:
         console.print(event_table(events, today=datetime.now(UTC)))
     assert [tuple(it.split()[2:4]) for it in capture.get().splitlines()] == rows
+
+
+@pytest.mark.parametrize("name", ["event", "canonical", "debezium"])
+def test_a_documents_history_shows_sequence_numbers_and_changed_fields(name):
+    change = {
+        "_id": {"_data": "8265"},
+        "clusterTime": Timestamp(1_699_999_998, 3),
+        "operationType": "update",
+        "ns": {"db": "shop", "coll": "users"},
+        "documentKey": {"_id": 1},
+        "updateDescription": {
+            "updatedFields": {"address.city": "Bern", "[red]\x1b": 1},
+            "removedFields": ["phone"],
+            "truncatedArrays": [{"field": "roles", "newSize": 2}],
+        },
+    }
+    write = payload_writer(name, stream="cs")
+    encoded = Encoder(stream="cs", write=write, has_cloud_event_headers=True).encode(
+        change, "users"
+    )
+    headers = dict(line.split(": ", 1) for line in encoded.headers.splitlines())
+    event = read_event(message(encoded.subject, encoded.payload, **headers), READ_SUBJECT)
+    console = Console(width=100)
+    with console.capture() as capture:
+        console.print(*history_lines([event], today=datetime.now(UTC)))
+    details = capture.get().splitlines()[1].strip()
+    assert details == r"seq 7  address.city, [red]\x1b, -phone, roles[:2]"
