@@ -9,9 +9,13 @@ from typing import Final, get_args
 
 from bson import Timestamp
 
+from mnc.cli.event_format import json_line
 from mnc.encode.event import Encoder
 from mnc.encode.payloads import payload_writer
-from mnc.model import Operation
+from mnc.encode.subject import StreamSubjects
+from mnc.model import Operation, StreamSeq
+from mnc.nats.connection.stream_api import StreamMessage
+from mnc.tail.parsing import read_event
 
 _PAYLOADS: Final = (
     *(("event", False), ("canonical", False)),
@@ -72,6 +76,40 @@ def records() -> Iterator[Mapping[str, object]]:
                 "headers": headers | {"Mnc-Previous": "0"},
                 "data": without_volatile(bytes(event.payload).decode()),
             }
+
+
+def lines() -> Iterator[Mapping[str, object]]:
+    """Yield lines of `mnc tail --json` for an update that shortens an array, and their changes."""
+    update = {
+        "_id": {"_data": "8265F0C0FF00000001"},
+        "operationType": "update",
+        "clusterTime": Timestamp(0x65F0C0FF, 1),
+        "ns": {"db": "shop", "coll": "users"},
+        "documentKey": {"_id": 2**53 + 1},
+        "fullDocument": {"_id": 2**53 + 1, "roles": ["für"], "body": "a text"},
+        "updateDescription": {
+            "updatedFields": {},
+            "removedFields": [],
+            "truncatedArrays": [{"field": "roles", "newSize": 1}],
+        },
+    }
+    for payload, is_cloud_event in (*_PAYLOADS, ("field:body", True)):
+        write = payload_writer(payload, stream="cs")
+        encoder = Encoder(stream="cs", write=write, has_cloud_event_headers=is_cloud_event)
+        event = encoder.encode(update, "users")
+        headers = dict(line.split(": ", 1) for line in event.headers.splitlines())
+        headers |= {"Nats-Msg-Id": "82A", "Mnc-Previous": "0"}
+        data = without_volatile(bytes(event.payload).decode())
+        message = StreamMessage(event.subject, StreamSeq(7), 0x65F0C0FF, headers, data.encode())
+        yield {
+            "line": json_line(read_event(message, StreamSubjects("cs").read)),
+            "action": "none" if payload == "field:body" else "upsert",
+            "key": str(2**53 + 1),
+            "sequence": 7,
+            "id": "82A",
+            "payload": data,
+            "truncated": None if payload in {"document", "field:body"} else {"roles": 1},
+        }
 
 
 def without_volatile(payload: str) -> str:

@@ -50,6 +50,9 @@ type Change struct {
 	// that it has removed. Both are nil unless the message describes an update.
 	UpdatedFields map[string]json.RawMessage
 	RemovedFields []string
+	// TruncatedArrays has the new lengths of the arrays that the update has shortened, by dotted path.
+	// An update with a pipeline may report a removed item only here.
+	TruncatedArrays map[string]int
 	// ChangeID is an idempotency key: the same for every delivery, and after `mnc rewind`.
 	ChangeID string
 	// Database and Collection say where the change happened. Database is empty if the message lacks it.

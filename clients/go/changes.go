@@ -20,10 +20,10 @@ type ChangeFollower struct {
 	Stream    string
 	// Collection is named as in MONGO_WATCH_COLLECTIONS: users, or crm.users.
 	Collection string
-	// Subject is an optional filter, such as that of one partition.
+	// Subject is an optional filter, such as that of one tenant or partition.
 	Subject string
-	// CollectionEvents is required if Subject selects a partition. With new(true), Next also returns the
-	// collection's drops, renames and snapshot boundaries. Apply them only to that partition's
+	// CollectionEvents is required if Subject selects a tenant, a partition or an id. With new(true), Next
+	// also returns the collection's drops, renames and snapshot boundaries. Apply them only to those
 	// documents. With nil, or if the events can't be found, Next fails before any change.
 	CollectionEvents *bool
 	// Position, Complete and FromNow work as in Follower.
@@ -54,7 +54,8 @@ func (f *ChangeFollower) Next(ctx context.Context) ([]Change, error) {
 	count, payloadBytes := 0, 0
 	for ; count < len(deliveries) && payloadBytes < batchPayloadBytes; count++ {
 		message := deliveries[count].message
-		if message.header("Nats-Marker-Reason") != "" || f.cursor.reader.published.Load().isForeign(message) {
+		isForeign := f.cursor.reader.published.Load().isForeign(message) || isOfOtherDocument(message, f.Subject)
+		if isForeign || message.header("Nats-Marker-Reason") != "" {
 			continue
 		}
 		var change Change

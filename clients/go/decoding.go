@@ -218,8 +218,28 @@ func newChange(action Action, message *message, payload []byte, body object) Cha
 		_ = json.Unmarshal(update.document("updatedFields"), &updated) // a pipeline may have removed them
 		_ = json.Unmarshal(update["removedFields"], &removed)
 		change.UpdatedFields, change.RemovedFields = updated, append([]string{}, removed...)
+		change.TruncatedArrays = lengthsIn(update["truncatedArrays"])
 	}
 	return change
+}
+
+// lengthsIn converts an update's truncatedArrays. Debezium's envelope calls newSize just size.
+func lengthsIn(truncated json.RawMessage) map[string]int {
+	lengths := map[string]int{}
+	if len(truncated) <= len("[]") {
+		return lengths
+	}
+	var arrays []object
+	_ = json.Unmarshal(truncated, &arrays)
+	for _, array := range arrays {
+		size := array["newSize"]
+		if size == nil {
+			size = array["size"]
+		}
+		length, _ := fromExtendedJSON(size).(int64)
+		lengths[array.text("field")] = int(length)
+	}
+	return lengths
 }
 
 func toChange(message *message, payload []byte) (Change, error) {

@@ -13,7 +13,7 @@ import (
 	"github.com/nats-io/nats.go/jetstream"
 )
 
-// All replicas of this program share the changes of users, and shut down gracefully at SIGTERM.
+// All replicas of this program share the new users, and shut down gracefully at SIGTERM.
 func ExampleWorker() {
 	conn, err := nats.Connect(nats.DefaultURL, nats.MaxReconnects(-1))
 	if err != nil {
@@ -23,7 +23,10 @@ func ExampleWorker() {
 	ctx, stop := signal.NotifyContext(context.Background(), syscall.SIGTERM, os.Interrupt)
 	defer stop()
 
-	worker := mnc.Worker{JetStream: js, Stream: "cs", Collection: "users", Name: "mailer", Concurrency: 16, FromNow: true}
+	worker := mnc.Worker{
+		JetStream: js, Stream: "cs", Collection: "users", Name: "mailer",
+		Operations: []string{"insert"}, FromNow: true, Concurrency: 16,
+	}
 	err = worker.Run(ctx, func(ctx context.Context, change mnc.Change) error {
 		fmt.Println(change.Operation, change.ID, string(change.Document))
 		return nil // after an error, the change is retried

@@ -189,8 +189,9 @@ type reader struct {
 	hasWarned           bool
 	fromNow             bool
 	wantsDrops          bool
-	mayLackDrops        bool   // whether a marker that names the partitions may yet call for drops or an error
-	drops               string // the second filter of a partition's follower, for drops and snapshot boundaries
+	hasSettledDrops     bool
+	mayLackDrops        bool     // whether the marker may call for drops or an error
+	drops               []string // the further filters for drops and snapshot boundaries, if subject lacks those
 
 	audit       *audit
 	consumer    *consumer
@@ -218,7 +219,7 @@ func newReader(
 		followsMarker: subject == "" && collection != "", needsHistory: complete && start == "",
 		owesEmptyRound: collection != "", returnedAt: time.Now(),
 		fromNow: fromNow, wantsDrops: collectionEvents != nil && *collectionEvents,
-		mayLackDrops: numericToken.MatchString(subject) && (collectionEvents == nil || *collectionEvents),
+		mayLackDrops: subject != "" && (collectionEvents == nil || *collectionEvents),
 	}
 	tokens := strings.Split(subject, ".")
 	if r.followsMarker {
@@ -241,17 +242,8 @@ func (r *reader) round(ctx context.Context) (_ batch, err error) {
 	}
 	maxAge := r.audit.state.maxAge()
 	messages, err := r.consumer.pull(ctx, min(pullWait, maxAge/10), pullMessages)
-	if len(messages) > 0 && r.mayLackDrops {
-		if _, err = r.describe(ctx); err == nil {
-			err = r.checkFilter()
-		}
-		if err == nil && r.mayLackDrops {
-			r.mayLackDrops = false
-			hasMarker := r.publication != nil && r.publication.database != ""
-			if !hasMarker && messages[0].header("Mnc-Id") != "" { // custom subjects
-				err = unknownPartitions(r.subject)
-			}
-		}
+	if len(messages) > 0 && r.mayLackDrops && !r.hasSettledDrops {
+		err = r.settleDrops(ctx, messages[0])
 	}
 	if err != nil {
 		return batch{}, err
@@ -320,44 +312,65 @@ func (r *reader) open(ctx context.Context) (*consumer, error) {
 	})
 }
 
-// filters returns the subject and the FilterSubjects for a new consumer. Two filters need a permission
-// of their own.
+// filters returns the subject and the FilterSubjects for a new consumer. Several filters need a
+// permission of their own.
 func (r *reader) filters() (string, []string) {
-	if r.drops == "" {
+	if r.drops == nil {
 		return r.subject, nil
 	}
-	return ">", []string{r.subject, r.drops}
+	return ">", append([]string{r.subject}, r.drops...)
 }
 
-// addDrops adds the second filter if a partition's follower wants it, and says whether it was added.
-// It can't be the default: followers that share a table would erase each other's rows.
+// addDrops sets the further filters if the caller wants them, and says whether they have changed.
+// That can't be the default: followers that share a table would erase each other's rows.
 func (r *reader) addDrops() (bool, error) {
-	if !r.mayLackDrops || r.publication == nil || r.publication.partitions.count == 0 {
-		return false, nil
-	}
-	r.mayLackDrops = false
-	p, tokens := r.publication.partitions, strings.Split(r.subject, ".")
-	index := slices.Index(strings.Split(p.pattern, "."), "{partition}")
-	if index < 0 || index >= len(tokens) || !numericToken.MatchString(tokens[index]) {
+	drops := r.filtersForDrops(r.wantsDrops)
+	if !r.mayLackDrops || drops == nil || slices.Equal(drops, r.drops) {
 		return false, nil
 	}
 	if !r.wantsDrops {
 		return false, noChoice(r.subject)
 	}
-	r.drops = p.drops()
+	r.drops = drops
 	return true, nil
 }
 
-func noChoice(subject string) error {
-	return fmt.Errorf("the filter %s selects a partition, which has no drops, renames and snapshot boundaries: "+
-		"set CollectionEvents to new(true) and apply those events only to this partition's documents, or to "+
-		"new(false) if you keep no documents; see docs/clients.md#follow-one-partition", subject)
+func (r *reader) filtersForDrops(isSubset bool) []string {
+	if r.publication == nil || r.publication.events == "" {
+		return nil
+	}
+	return collectionEventFilters(r.publication.events, r.subject, isSubset)
 }
 
-func unknownPartitions(subject string) error {
-	return fmt.Errorf("the filter %s may select a partition, but this client can read no position marker that "+
-		"says where its drops, renames and snapshot boundaries are: permit reading the marker, follow the whole "+
-		"collection, or set CollectionEvents to new(false) to do without those events; "+
+// settleDrops reads the marker again, which the first event may have updated.
+func (r *reader) settleDrops(ctx context.Context, first *message) error {
+	if _, err := r.describe(ctx); err != nil {
+		return err
+	}
+	if err := r.checkFilter(); err != nil {
+		return err
+	}
+	if r.publication == nil || r.publication.events == "" {
+		isWhole := covers(r.subject, r.api.stream+"."+r.name+".*.*")
+		mayBePartition := numericToken.MatchString(r.subject) && first.header("Mnc-Id") != "" // custom subjects
+		if mayBePartition || (r.wantsDrops && !isWhole) {
+			return unknownDrops(r.subject)
+		}
+	}
+	r.hasSettledDrops = true
+	return nil
+}
+
+func noChoice(subject string) error {
+	return fmt.Errorf("the filter %s selects some documents, without drops, renames and snapshot boundaries: "+
+		"set CollectionEvents to new(true) and apply those events only to these documents, or to new(false) "+
+		"if you keep no documents; see docs/clients.md#follow-one-partition", subject)
+}
+
+func unknownDrops(subject string) error {
+	return fmt.Errorf("the filter %s may select only some documents, but this client can read no position marker "+
+		"that says where their drops, renames and snapshot boundaries are: permit reading the marker, follow the "+
+		"whole collection, or set CollectionEvents to new(false) to do without those events; "+
 		"see docs/clients.md#follow-one-partition", subject)
 }
 
@@ -403,22 +416,24 @@ func (r *reader) search(ctx context.Context) (*search, error) {
 	return &search{oldest.seq, oldest.Subject(), cmp.Or(newer, &message{}).seq}, nil
 }
 
-// findAnchorAmongDrops looks outside the filter, in case the position is from a run with the second filter.
+// findAnchorAmongDrops looks outside the filter, in case the position is from a run with further filters.
 func (r *reader) findAnchorAmongDrops(ctx context.Context) (*message, error) {
-	if r.drops != "" || r.publication == nil || r.publication.partitions.count == 0 {
+	if r.drops != nil {
 		return nil, nil
 	}
 	p := r.audit.position
-	found, err := r.api.find(ctx, r.publication.partitions.drops(), r.audit.state, jetstream.ConsumerConfig{
-		DeliverPolicy: jetstream.DeliverByStartSequencePolicy, OptStartSeq: uint64(p.anchor), HeadersOnly: true,
-	})
-	if found != nil && found.seq == p.anchor && found.stored().UnixNano() == p.anchorNs {
-		return found, nil
+	for _, drops := range r.filtersForDrops(true) {
+		found, err := r.api.find(ctx, drops, r.audit.state, jetstream.ConsumerConfig{
+			DeliverPolicy: jetstream.DeliverByStartSequencePolicy, OptStartSeq: uint64(p.anchor), HeadersOnly: true,
+		})
+		if err != nil && !errors.Is(err, ErrPermissionDenied) {
+			return nil, err
+		}
+		if found != nil && found.seq == p.anchor && found.stored().UnixNano() == p.anchorNs {
+			return found, nil
+		}
 	}
-	if errors.Is(err, ErrPermissionDenied) {
-		return nil, nil
-	}
-	return nil, err
+	return nil, nil
 }
 
 // describe reads the collection's marker, if there is one, and returns its link.
@@ -444,7 +459,7 @@ func (r *reader) checkFilter() error {
 	if isAdded, err := r.addDrops(); err != nil {
 		return err
 	} else if isAdded {
-		return unavailable("the collection turns out to be partitioned; resubscribing to include its drops")
+		return unavailable("resubscribing to include the collection's drops")
 	}
 	if !r.followsMarker || r.publication == nil || r.publication.subject == r.subject {
 		return nil

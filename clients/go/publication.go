@@ -28,6 +28,7 @@ type publication struct {
 	omitsDocuments bool       // whether an update may lack a document that exists
 	partitions     partitions // the zero value if there are none, or the marker doesn't name them
 	exactSubject   string     // the filter for the present events, if subject may match other collections too
+	events         string     // the filter for the present events, with * for each variable token; empty if unknown
 	history        partitionHistory
 }
 
@@ -81,7 +82,7 @@ func (p *publication) isForeign(m *message) bool {
 }
 
 func (p publication) hasSettingsOf(other *publication) bool {
-	p.link = other.link
+	p.link, p.events = other.link, other.events
 	return p == *other
 }
 
@@ -97,7 +98,7 @@ func (p partitions) filter(number int) string {
 }
 
 // drops returns the filter for events of the whole collection, such as drops and snapshot boundaries.
-func (p partitions) drops() string { return strings.Replace(p.pattern, "{partition}", "k:null", 1) }
+func (p partitions) drops() string { return strings.Replace(p.pattern, "{partition}", nullToken, 1) }
 
 // fit says whether the events were published with these partitions.
 func (p partitions) fit(events ...*message) bool {
@@ -138,6 +139,9 @@ func publicationIn(marker *message, stream string) *publication {
 		subject: cmp.Or(fields.Events, stream+"."+name+".*.*"), database: fields.Database,
 		omitsDocuments: slices.Contains([]string{"off", "whenAvailable"}, fields.Settings.FullDocument) ||
 			strings.HasPrefix(fields.Settings.Payload, "field:"),
+	}
+	if found.database != "" {
+		found.events = found.subject
 	}
 	p := cmp.Or(fields.Settings.Partitions, fields.Settings.KeyPartitions)
 	if tokens := strings.Split(found.subject, "."); p.Token > 0 && p.Token < len(tokens) {

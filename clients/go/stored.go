@@ -4,6 +4,8 @@
 package mnc
 
 import (
+	"bytes"
+	"cmp"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -50,11 +52,30 @@ func (c Change) ToJSON() ([]byte, error) {
 	return json.Marshal(stored)
 }
 
-// RestoreChange returns the change that ToJSON has stored.
+// fromLine converts a line of `mnc tail --json`. For other JSON, the result has no subject.
+func fromLine(data []byte) (stored storedChange) {
+	line := parseObject(data)
+	if json.Unmarshal(line["seq"], &stored.Sequence) != nil || json.Unmarshal(line["headers"], &stored.Message.Headers) != nil {
+		return stored
+	}
+	stored.Attempt, stored.Message.Subject, stored.Message.Binary = 1, line.text("subject"), line["payload"]
+	if bytes.HasPrefix(line["payload"], []byte(`"`)) { // the payload isn't JSON
+		stored.Message.Text = new(line.text("payload"))
+	}
+	if line["dead_letter"] != nil {
+		stored.Action = Unreadable
+	}
+	return stored
+}
+
+// RestoreChange returns the change in the result of ToJSON, or in a line of `mnc tail --json`.
 func RestoreChange(data []byte) (Change, error) {
 	var stored storedChange
 	if json.Unmarshal(data, &stored) != nil || stored.Message.Subject == "" {
-		return Change{}, errors.New("this is not a stored change: store the result of ToJSON")
+		stored = fromLine(data)
+	}
+	if stored.Message.Subject == "" {
+		return Change{}, errors.New("this is not a stored change: pass the result of ToJSON, or a line of `mnc tail --json`")
 	}
 	reply := &nats.Msg{Subject: stored.Message.Subject, Header: nats.Header{}, Data: stored.Message.Binary}
 	if stored.Message.Text != nil {
@@ -69,6 +90,6 @@ func RestoreChange(data []byte) (Change, error) {
 	}
 	change := asOutboxMessage(m, decodeEvent(m, reply.Data))
 	// Only the reader knew whether an update without its document means that the document is gone.
-	change.Action = stored.Action
+	change.Action = cmp.Or(stored.Action, change.Action)
 	return change, nil
 }

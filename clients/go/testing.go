@@ -3,14 +3,20 @@
 package mnc
 
 import (
-	"crypto/rand"
 	"crypto/sha256"
 	"encoding/json"
 	"fmt"
 	"slices"
+	"sync/atomic"
 	"time"
 
 	"github.com/nats-io/nats.go"
+)
+
+var (
+	// Begins like a resume token, so that these changes sort after those of earlier runs.
+	madeIDPrefix = func(now time.Time) string { return fmt.Sprintf("82%08X%08X", now.Unix(), now.Nanosecond()) }(time.Now())
+	madeChanges  atomic.Int64
 )
 
 // MakeChange returns a change of the collection test.test, as a worker would deliver it:
@@ -19,7 +25,8 @@ import (
 //
 // The document is Extended JSON, or empty for an operation such as drop. For a delete, and for an
 // update whose document has been deleted since, pass only the id, such as `1` or `{"$oid": "…"}`.
-// Assign other fields, such as UpdatedFields, to the result.
+// Assign other fields, such as UpdatedFields, to the result. Each change has a higher ChangeID and
+// Sequence than the one before.
 //
 // MakeChange is meant for tests, so it panics for an unknown operation, invalid JSON or a missing id.
 func MakeChange(operation, document string) Change {
@@ -49,9 +56,10 @@ func MakeChange(operation, document string) Change {
 	if err != nil {
 		panic(err)
 	}
-	header := nats.Header{"Nats-Msg-Id": {rand.Text()}, "Mnc-Id": {key}}
+	seq := madeChanges.Add(1)
+	header := nats.Header{"Nats-Msg-Id": {fmt.Sprintf("%s%08X", madeIDPrefix, seq)}, "Mnc-Id": {key}}
 	reply := &nats.Msg{Subject: "cs.test." + operation + "." + key, Header: header, Data: data}
-	return decodeEvent(&message{reply: reply, metadata: &nats.MsgMetadata{NumDelivered: 1}}, data)
+	return decodeEvent(&message{reply: reply, metadata: &nats.MsgMetadata{NumDelivered: 1}, seq: seq}, data)
 }
 
 func keyFor(id json.RawMessage) string {

@@ -24,7 +24,7 @@ function report(fields) {
   console.log(JSON.stringify(fields, exact));
 }
 
-const { url, stream, collection, inbox, creds, unreadable, ...options } = JSON.parse(
+const { url, stream, collection, inbox, creds, unreadable, nak, ...options } = JSON.parse(
   process.argv[2],
 );
 const { host, username: user, password: pass } = new URL(url);
@@ -44,7 +44,7 @@ try {
   for (;;) {
     await requests.next();
     const { changes, messages, position } = (await batches.next()).value;
-    if (options.nak) for (const { message } of changes) message.nak();
+    if (nak) for (const { message } of changes) message.nak();
     report({ items: changes?.map(describeChange) ?? messages.map(describeMessage), position });
   }
 } catch (error) {

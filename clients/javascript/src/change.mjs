@@ -15,6 +15,8 @@
  * @property {Record<string, unknown>} [updatedFields] The new values of an update by dotted path,
  *   if the message describes the update.
  * @property {string[]} [removedFields] The paths that the update has removed.
+ * @property {Record<string, number>} [truncatedArrays] The new lengths of the arrays that the update
+ *   has shortened. An update with a pipeline may report a removed item only here.
  * @property {JsMsg} message
  */
 

@@ -1,7 +1,16 @@
 // Follows a collection's changes: decodes the messages of a follower into batches of changes.
 
-import { contentOf, decodeEvent, isUnreadable, newChange, noDocument, toChange } from "./decoding.mjs";
-import { Reader } from "./follower.mjs";
+import { checkOptions } from "./arguments.mjs";
+import {
+  DOCUMENT_OPERATIONS,
+  contentOf,
+  decodeEvent,
+  isUnreadable,
+  newChange,
+  noDocument,
+  toChange,
+} from "./decoding.mjs";
+import { FOLLOW_OPTIONS, Reader } from "./follower.mjs";
 import { read } from "./large-payloads.mjs";
 import { formatPosition } from "./position.mjs";
 import { isForeign } from "./publication.mjs";
@@ -15,6 +24,7 @@ import { Api } from "./session.mjs";
 
 /** A batch of changes ends once its payloads reach this size. */
 const BATCH_PAYLOAD_BYTES = 16 * 2 ** 20;
+const OPTIONS = [...FOLLOW_OPTIONS, "collectionEvents", "yieldUnreadable"];
 
 /**
  * Yield a collection's changes in order, with the position after them.
@@ -35,6 +45,7 @@ const BATCH_PAYLOAD_BYTES = 16 * 2 ** 20;
  */
 export async function* followChanges(connection, stream, collection, options = {}) {
   if (typeof collection !== "string" || !collection) throw new TypeError("name a collection");
+  checkOptions(options, OPTIONS, [...arguments].slice(4));
   const api = new Api(connection, stream, options);
   const reader = new Reader(api, options.subject, options, collection);
   try {
@@ -64,6 +75,11 @@ async function* toBatches({ deliveries, position }, reader, options) {
     const known = reader.publication;
     let payload = message.data;
     if (known?.exactSubject && isForeign(known, decodeEvent(message, payload))) continue;
+    if (reader.isOutsideFilter(message)) {
+      // The filters for drops also match the documents that lack the field, such as a tenant.
+      const { operation } = decodeEvent(message, payload);
+      if (!operation || DOCUMENT_OPERATIONS.has(operation)) continue;
+    }
     try {
       const isLarge = message.headers?.has("Mnc-Payload");
       if (isLarge) payload = await read(reader.api.connection, payload, options);

@@ -260,8 +260,20 @@ export function newChange(message, content, specific) {
   if (body.updateDescription) {
     change.updatedFields = parsed(body.updateDescription.updatedFields) ?? {};
     change.removedFields = body.updateDescription.removedFields ?? [];
+    const arrays = body.updateDescription.truncatedArrays;
+    change.truncatedArrays = Object.fromEntries(Array.isArray(arrays) ? arrays.map(toLength) : []);
   }
   return change;
+}
+
+/**
+ * Convert an item of `truncatedArrays`. Debezium's envelope calls `newSize` just `size`.
+ *
+ * @param {any} array
+ */
+function toLength(array) {
+  const length = array?.newSize ?? array?.size;
+  return [array?.field, Number(length?.$numberInt ?? length)];
 }
 
 /**

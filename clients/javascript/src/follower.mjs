@@ -3,6 +3,7 @@
 // A follower reads in rounds: it pulls a batch, has the audit check that nothing is missing before
 // or within the batch, and only then hands the batch to the caller.
 
+import { checkOptions } from "./arguments.mjs";
 import { Audit } from "./audit.mjs";
 import { NO_LINK, toMs } from "./delivery.mjs";
 import {
@@ -11,10 +12,11 @@ import {
   PermissionDeniedError,
   UnavailableError,
 } from "./errors.mjs";
-import { checkStreamName, toName } from "./names.mjs";
+import { checkStreamName, covers, toName } from "./names.mjs";
 import { formatPosition, parsePosition, startAt } from "./position.mjs";
 import { findPublication, warnOfUnpublished } from "./publication.mjs";
 import { Api, PULL_WAIT_MS } from "./session.mjs";
+import { collectionEventFilters } from "./subsets.mjs";
 
 /** @import { JsMsg } from "@nats-io/jetstream" */
 /** @import { Round } from "./audit.mjs" */
@@ -28,6 +30,7 @@ export const QUIET_MS = 30_000;
 /** Replaces QUIET_MS until a collection has a marker or an event, which may reveal other subjects. */
 const UNPUBLISHED_MS = 3_000;
 const FOLLOW_MESSAGES = 100;
+export const FOLLOW_OPTIONS = ["position", "complete", "fromNow", "subject", "signal", "apiPrefix"];
 
 /**
  * @typedef {object} StartOptions
@@ -53,6 +56,7 @@ const FOLLOW_MESSAGES = 100;
  * @returns {AsyncGenerator<{messages: JsMsg[], position: string}, void>}
  */
 export async function* follow(connection, stream, options = {}) {
+  checkOptions(options, FOLLOW_OPTIONS, [...arguments].slice(3));
   const api = new Api(connection, stream, options);
   const reader = new Reader(api, options.subject || ">", options);
   try {
@@ -72,26 +76,26 @@ export async function* follow(connection, stream, options = {}) {
 
 /**
  * @typedef {object} PartitionOptions
- * @property {boolean} [collectionEvents] If `subject` selects a partition: whether to yield the
- *   collection's drops, renames and snapshot boundaries too. Apply them only to that partition's
+ * @property {boolean} [collectionEvents] If `subject` selects a tenant, a partition or an id: whether
+ *   to yield the collection's drops, renames and snapshot boundaries too. Apply them only to those
  *   documents. Without that choice, or if the events can't be found, the follower throws TypeError.
  */
 
 /** @param {string} subject */
 const noChoice = (subject) =>
   new TypeError(
-    `the filter ${subject} selects a partition, which has no drops, renames and snapshot ` +
-      "boundaries: set collectionEvents to true and apply those events only to this partition's " +
-      "documents, or to false if you keep no documents; see docs/clients.md#follow-one-partition",
+    `the filter ${subject} selects some documents, without drops, renames and snapshot ` +
+      "boundaries: set collectionEvents to true and apply those events only to these documents, or " +
+      "to false if you keep no documents; see docs/clients.md#follow-one-partition",
   );
 
 /** @param {string} subject */
-const unknownPartitions = (subject) =>
+const unknownDrops = (subject) =>
   new TypeError(
-    `the filter ${subject} may select a partition, but this client can read no position marker ` +
-      "that says where its drops, renames and snapshot boundaries are: permit reading the marker, " +
-      "follow the whole collection, or set collectionEvents to false to do without those events; " +
-      "see docs/clients.md#follow-one-partition",
+    `the filter ${subject} may select only some documents, but this client can read no position ` +
+      "marker that says where their drops, renames and snapshot boundaries are: permit reading the " +
+      "marker, follow the whole collection, or set collectionEvents to false to do without those " +
+      "events; see docs/clients.md#follow-one-partition",
   );
 
 /** Fetches what the audit asks for, and replaces its consumer after every interruption. */
@@ -104,8 +108,9 @@ export class Reader {
   publication = null;
   #describedAtMs = 0;
   #hasWarned = false;
-  /** The second filter of a partition's follower, for drops and snapshot boundaries. */
-  #drops = "";
+  /** @type {string[]} The further filters for drops and snapshot boundaries, if `subject` lacks those. */
+  #drops = [];
+  #hasSettledDrops = false;
   #yieldedAtMs = performance.now();
 
   /**
@@ -132,9 +137,8 @@ export class Reader {
     this.needsHistory = complete && !position;
     this.fromNow = fromNow;
     this.wantsDrops = !!collectionEvents;
-    const hasNumber = /\.\d+(\.|$)/.test(subject ?? "");
-    /** Whether a marker that names the partitions may yet call for #drops or an error. */
-    this.mayLackDrops = !!collection && hasNumber && collectionEvents !== false;
+    /** Whether the marker may call for #drops or an error. */
+    this.mayLackDrops = !!collection && !!subject && collectionEvents !== false;
     /** Whether to yield the next new position without waiting for QUIET_MS. */
     this.owesEmptyRound = !!collection;
     api.isStreamKnown = !!position;
@@ -158,13 +162,8 @@ export class Reader {
     if (!this.#consumer || !this.api.has(this.#consumer)) this.#consumer = await this.#open();
     const audit = /** @type {Audit} */ (this.#audit);
     const messages = await this.#consumer.pull(Math.min(PULL_WAIT_MS, audit.state.maxAgeMs / 10));
-    if (messages.length && this.mayLackDrops) {
-      await this.#describe();
-      this.#checkFilter(audit);
-      const isCustom = messages[0].headers?.has("Mnc-Id");
-      const hasMarker = !!this.publication?.database;
-      if (this.mayLackDrops && isCustom && !hasMarker) throw unknownPartitions(this.subject);
-      this.mayLackDrops = false;
+    if (messages.length && this.mayLackDrops && !this.#hasSettledDrops) {
+      await this.#settleDrops(audit, messages[0]);
     }
     const atMostMs = this.#isUnpublished(audit) ? UNPUBLISHED_MS : QUIET_MS;
     const quietMs = Math.min(atMostMs, audit.state.maxAgeMs / 5);
@@ -202,23 +201,44 @@ export class Reader {
   }
 
   /**
-   * Add the second filter if a partition's follower wants it, and say whether it was added.
+   * Set the further filters if the caller wants them, and say whether they have changed.
    *
-   * It can't be the default: followers that share a table would erase each other's rows.
+   * That can't be the default: followers that share a table would erase each other's rows.
    */
   #addDrops() {
-    if (!this.mayLackDrops || !this.publication?.partitions) return false;
-    this.mayLackDrops = false;
-    const { pattern, drops } = this.publication.partitions;
-    const token = this.subject.split(".")[pattern.split(".").indexOf("{partition}")];
-    if (!/^\d+$/.test(token ?? "")) return false;
+    const drops = this.mayLackDrops ? this.#filtersForDrops(this.wantsDrops) : [];
+    if (!drops.length || String(drops) === String(this.#drops)) return false;
     if (!this.wantsDrops) throw noChoice(this.subject);
     this.#drops = drops;
     return true;
   }
 
+  /** @param {boolean} isSubset */
+  #filtersForDrops(isSubset) {
+    const events = this.publication?.events;
+    return events ? collectionEventFilters(events, this.subject, isSubset) : [];
+  }
+
   /**
-   * Call a method of Api that creates a consumer. Two filters need a permission of their own.
+   * Read the marker again, which the first event may have updated.
+   *
+   * @param {Audit} audit
+   * @param {JsMsg} first
+   */
+  async #settleDrops(audit, first) {
+    await this.#describe();
+    this.#checkFilter(audit);
+    if (!this.publication?.events) {
+      const isWhole = covers(this.subject, `${this.api.stream}.${this.name}.*.*`);
+      const isCustom = first.headers?.has("Mnc-Id");
+      const mayBePartition = isCustom && /\.\d+(\.|$)/.test(this.subject);
+      if (mayBePartition || (this.wantsDrops && !isWhole)) throw unknownDrops(this.subject);
+    }
+    this.#hasSettledDrops = true;
+  }
+
+  /**
+   * Call a method of Api that creates a consumer. Several filters need a permission of their own.
    *
    * @template T
    * @param {(subject: string, leader: string, start: object) => Promise<T>} create
@@ -226,8 +246,8 @@ export class Reader {
    * @param {object} start
    */
   async #withFilters(create, leader, start) {
-    if (this.#drops) {
-      const filter_subjects = [this.subject, this.#drops];
+    if (this.#drops.length) {
+      const filter_subjects = [this.subject, ...this.#drops];
       return create.call(this.api, ">", leader, { ...start, filter_subjects });
     }
     return create.call(this.api, this.subject, leader, start);
@@ -276,22 +296,22 @@ export class Reader {
   }
 
   /**
-   * Look outside the filter, in case the position is from a run with the second filter.
+   * Look outside the filter, in case the position is from a run with further filters.
    *
    * @param {string} leader
    * @param {Position} position
    */
   async #findAnchorAmongDrops(leader, { anchor, anchorNs }) {
-    const drops = this.publication?.partitions?.drops;
-    if (this.#drops || !drops) return null;
     const start = { deliver_policy: "by_start_sequence", opt_start_seq: anchor };
     try {
-      const found = await this.api.find(drops, leader, { ...start, headers_only: true });
-      return found?.seq === anchor && found.timestampNanos === anchorNs ? found : null;
+      for (const drops of this.#drops.length ? [] : this.#filtersForDrops(true)) {
+        const found = await this.api.find(drops, leader, { ...start, headers_only: true });
+        if (found?.seq === anchor && found.timestampNanos === anchorNs) return found;
+      }
     } catch (error) {
-      if (error instanceof PermissionDeniedError) return null;
-      throw error;
+      if (!(error instanceof PermissionDeniedError)) throw error;
     }
+    return null;
   }
 
   /** Read the collection's marker, if there is one. */
@@ -315,10 +335,7 @@ export class Reader {
    * @param {Audit} audit
    */
   #checkFilter(audit) {
-    if (this.#addDrops())
-      throw new UnavailableError(
-        "the collection turns out to be partitioned; resubscribing to include its drops",
-      );
+    if (this.#addDrops()) throw new UnavailableError("resubscribing to include the collection's drops");
     const subject = this.publication?.subject ?? this.subject;
     if (!this.followsMarker || subject === this.subject) return;
     if (this.#hasRead(audit)) throw this.#lost(audit, "NATS_SUBJECT has changed");
@@ -337,6 +354,15 @@ export class Reader {
    */
   #hasRead({ position }) {
     return position.anchor === null ? !this.fromNow : position.anchor > 0;
+  }
+
+  /**
+   * Say whether a message has only matched the filters for drops.
+   *
+   * @param {JsMsg} message
+   */
+  isOutsideFilter(message) {
+    return this.#drops.length > 0 && !covers(this.subject, message.subject);
   }
 
   /** @param {Audit} audit */

@@ -19,6 +19,7 @@ import { covers, escape, toName } from "./names.mjs";
  * @property {Partitions} [partitions]
  * @property {string} [exactSubject] The filter for the present events, if `subject` may match other
  *   collections too.
+ * @property {string} [events] The filter for the present events, with `*` for each variable token.
  * @property {string} [database]
  * @property {PartitionHistory} [history] Absent if the marker has no `partitionHistory`.
  */
@@ -149,6 +150,7 @@ export function publicationIn(marker, stream) {
     partitions,
     history: fields.partitionHistory && historyIn(fields.partitionHistory, partitions),
     exactSubject: names.includes(second) && rest.includes(second) ? events : undefined,
+    events: database ? events : undefined,
     database,
   };
 }

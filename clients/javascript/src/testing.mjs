@@ -1,13 +1,24 @@
 // Builds changes for the unit tests of a handler.
 
-import { randomUUID } from "node:crypto";
-import { bson } from "./bson-types.mjs";
+import { checkOptions } from "./arguments.mjs";
 import { COLLECTION_ACTIONS, DOCUMENT_OPERATIONS, decodeEvent } from "./decoding.mjs";
 import { detachedMessage } from "./delivery.mjs";
-import { LargeInteger, parseExactly } from "./large-integers.mjs";
+import { toJson } from "./extended-json.mjs";
+import { parseExactly } from "./large-integers.mjs";
 import { digest, fromExtendedJson, splitName, toName, toToken } from "./names.mjs";
 
 /** @import { DeliveredChange } from "./change.mjs" */
+
+const OPTIONS = [
+  ...["id", "collection", "previousDocument", "updatedFields", "removedFields", "truncatedArrays"],
+  "headers",
+];
+
+const toHex = (/** @type {number} */ number) => number.toString(16).toUpperCase().padStart(8, "0");
+const loadedMs = Date.now();
+/** Begins like a resume token, so that these changes sort after those of earlier runs. */
+const ID_PREFIX = `82${toHex(Math.floor(loadedMs / 1000))}${toHex((loadedMs % 1000) * 1e6)}`;
+let sequence = 0;
 
 /**
  * @typedef {object} MakeChangeOptions
@@ -16,14 +27,16 @@ import { digest, fromExtendedJson, splitName, toName, toToken } from "./names.mj
  * @property {object} [previousDocument]
  * @property {Record<string, unknown>} [updatedFields]
  * @property {string[]} [removedFields]
+ * @property {Record<string, number>} [truncatedArrays]
  * @property {Record<string, string>} [headers]
  */
 
 /**
  * Return a change as a worker would deliver it: `makeChange("insert", { _id: 1 })`.
  *
- * Values are Extended JSON or have the driver's types. Throws TypeError for an unknown operation or
- * a missing id.
+ * Values are Extended JSON, or have the types of the driver or of Mongoose. Each change has a higher
+ * `changeId` and `sequence` than the one before. Throws TypeError for an unknown operation or option,
+ * or a missing id.
  *
  * @template [Document=Record<string, any>]
  * @param {string} operation
@@ -32,7 +45,9 @@ import { digest, fromExtendedJson, splitName, toName, toToken } from "./names.mj
  * @returns {DeliveredChange<Document>}
  */
 export function makeChange(operation, document = null, options = {}) {
-  const { id = document?._id, collection = "test", updatedFields, removedFields } = options;
+  checkOptions(options, OPTIONS, [...arguments].slice(3));
+  const { id = document instanceof Map ? document.get("_id") : document?._id } = options;
+  const { collection = "test", updatedFields, removedFields } = options;
   const operations = [...DOCUMENT_OPERATIONS, ...Object.keys(COLLECTION_ACTIONS)];
   if (!operations.includes(operation)) {
     throw new TypeError(`"${operation}" is not an operation: use one of ${operations.join(", ")}`);
@@ -42,6 +57,8 @@ export function makeChange(operation, document = null, options = {}) {
     throw new TypeError(`the operation ${operation} needs \`id\`, or a document with an \`_id\``);
   }
   const [database, name] = splitName(collection);
+  const lengths = Object.entries(options.truncatedArrays ?? {});
+  const truncatedArrays = lengths.map(([field, newSize]) => ({ field, newSize }));
   const event = {
     operationType: operation,
     wallTime: new Date(),
@@ -49,14 +66,17 @@ export function makeChange(operation, document = null, options = {}) {
     documentKey: hasId ? { _id: id } : undefined,
     fullDocument: document,
     fullDocumentBeforeChange: options.previousDocument,
-    updateDescription: operation === "update" ? { updatedFields, removedFields } : undefined,
+    updateDescription:
+      operation === "update" ? { updatedFields, removedFields, truncatedArrays } : undefined,
   };
   const key = hasId ? keyOf(toJson(id)) : "k:null";
   const copied = Object.entries(options.headers ?? {}).map(([name, it]) => [name, encodeURI(it)]);
+  const eventId = ID_PREFIX + toHex(++sequence);
   const message = detachedMessage({
     subject: `cs.${toName(collection)}.${operation}.${key}`,
     data: Buffer.from(toJson(event)),
-    headers: { ...Object.fromEntries(copied), "Nats-Msg-Id": randomUUID(), "Mnc-Id": key },
+    headers: { ...Object.fromEntries(copied), "Nats-Msg-Id": eventId, "Mnc-Id": key },
+    sequence,
   });
   return decodeEvent(message, message.data);
 }
@@ -68,23 +88,4 @@ function keyOf(idJson) {
   } catch {
     return `h:${digest(idJson)}`; // as for a long id, which only the payload has
   }
-}
-
-/**
- * Write relaxed Extended JSON, with all digits of a 64-bit integer.
- *
- * @param {any} value
- * @returns {string}
- */
-function toJson(value) {
-  const isLong = value instanceof LargeInteger || value?._bsontype === "Long";
-  if (typeof value === "bigint" || isLong) return String(value);
-  if (typeof value === "number" && !Number.isFinite(value)) return `{"$numberDouble":"${value}"}`;
-  if (!value || typeof value !== "object") return JSON.stringify(value ?? null);
-  if (value instanceof Date) return JSON.stringify({ $date: value });
-  if (value instanceof Uint8Array) return toJson(new (bson().Binary)(value));
-  if (value._bsontype || value instanceof RegExp) return bson().EJSON.stringify(value);
-  if (Array.isArray(value)) return `[${value.map(toJson)}]`;
-  const fields = Object.entries(value).filter(([, it]) => it !== undefined);
-  return `{${fields.map(([name, it]) => `${JSON.stringify(name)}:${toJson(it)}`)}}`;
 }

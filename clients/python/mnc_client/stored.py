@@ -19,20 +19,40 @@ from .session import ReadOnlyMessage
 
 
 def restore_change(stored: str | bytes | Mapping[str, Any]) -> Change:
-    """Return the change that `Change.to_json` has stored, from that text or its parsed form.
+    """Return the change in the result of `Change.to_json`, or in a line of `mnc tail --json`.
 
-    Raises ValueError for anything else.
+    Takes that text or its parsed form. Raises ValueError for anything else.
     """
     record = json.loads(stored) if isinstance(stored, str | bytes) else stored
     try:
-        kept = {name: record[name] for name in ("action", "sequence", "attempt")}
-        it = record["message"]
-        data = it["payload"].encode() if "payload" in it else b64decode(it["payloadBase64"])
-        subject, headers = it["subject"], dict(it["headers"])
+        parse = _parse_stored if "message" in record else _parse_line
+        subject, headers, data, kept = parse(record)
     except (AttributeError, KeyError, TypeError):
-        raise ValueError("this is not a stored change: store the result of `to_json`") from None
+        raise ValueError(
+            "this is not a stored change: pass the result of `to_json`, or a line of "
+            "`mnc tail --json`"
+        ) from None
     message = ReadOnlyMessage(cast("Client", None), subject, data=data, headers=headers)
-    if record["action"] == "unreadable":
+    if kept.get("action") == "unreadable":
         error = NoDocumentError("the change was unreadable when it was stored")
         return replace(unreadable(message, data, error), **kept)
     return replace(as_outbox_message(decode_event(message, data)), **kept)
+
+
+_Parts = tuple[str, dict[str, str], bytes, dict[str, Any]]
+"""A message's subject, headers and payload, and the change's fields that those don't determine."""
+
+
+def _parse_stored(record: Mapping[str, Any]) -> _Parts:
+    kept = {name: record[name] for name in ("action", "sequence", "attempt")}
+    it = record["message"]
+    data = it["payload"].encode() if "payload" in it else b64decode(it["payloadBase64"])
+    return it["subject"], dict(it["headers"]), data, kept
+
+
+def _parse_line(line: Mapping[str, Any]) -> _Parts:
+    kept = {"sequence": line["seq"]} | ({"action": "unreadable"} if "dead_letter" in line else {})
+    text = line["payload"]  # a string if the payload isn't JSON
+    if not isinstance(text, str):
+        text = json.dumps(text, ensure_ascii=False, separators=(",", ":"))
+    return line["subject"], dict(line["headers"]), text.encode(), kept

@@ -331,12 +331,12 @@ def test_a_consumer_of_one_partition_can_receive_drops_and_snapshot_boundaries(
         MONGO_WATCH_OPERATIONS=_OPERATIONS,
     )
     assert stream.connector.terminate() == 0  # the followers first read the outdated marker
-    unchosen = partial(consume, stream.nats, collection="users", subject="cs.users.*.1")
+    unchosen = partial(consume, stream.nats, collection="users", subject="cs.users.*.1.>")
     follow = partial(unchosen, collectionEvents=True)
     undecided = unchosen(user="partition").run()
     early = follow(user="partition").run().wait(lambda it: it.reports, "a position")
     undecided.wait(lambda it: it.reports, "a position")
-    subjects = "{stream}.{collection}.{operation}.{partition:2}"
+    subjects = "{stream}.{collection}.{operation}.{partition:2}.{id}"
     stream.connector = stream.deployment.start_ready(NATS_SUBJECT=subjects)
     stream.insert([1, 4])  # in the partitions 1 and 0
     assert stream.deployment.run("snapshot", "users", "--wait").returncode == 0
@@ -349,20 +349,45 @@ def test_a_consumer_of_one_partition_can_receive_drops_and_snapshot_boundaries(
     _expect_refusal(undecided, _ASKS_TO_CHOOSE)
 
 
-_ASKS_TO_CHOOSE = "selects a partition.*collection_?events"
+_ASKS_TO_CHOOSE = "selects some documents.*collection_?events"
 
 
 def _expect_refusal(consumers, naming):
     assert not any(it.items for it in consumers.expect_error("other", naming=naming))
 
 
+def test_a_tenants_follower_gets_drops_and_snapshots_but_no_other_documents(
+    start_own_nats, deploy, consume
+):
+    """Documents without a tenant share the subjects of drops, and must not reach any tenant."""
+    subjects = "{stream}.{field:tenant}.{collection}.{operation}.{id}"
+    stream = LinkedStream(
+        start_own_nats,
+        deploy,
+        NATS_SUBJECT=subjects,
+        MONGO_FULL_DOCUMENT_BEFORE_CHANGE="whenAvailable",
+    )
+    stream.insert([1], tenant="acme")
+    stream.insert([2], tenant="other")
+    stream.insert([3, None])
+    stream.insert([4], text=_LARGE)
+    assert stream.deployment.run("snapshot", "users", "--wait").returncode == 0
+    stream.users.drop()
+    stream.users.insert_many([{"_id": 5}, {"_id": 6, "tenant": "acme"}])
+    follow = partial(consume, stream.nats, user="admin", collection="users", subject="cs.acme.>")
+    _expect_refusal(follow(), _ASKS_TO_CHOOSE)
+    chosen = follow(collectionEvents=True).run()
+    chosen.expect("operation", ["insert", "snapshotBegin", "read", "snapshotEnd", "drop", "insert"])
+    chosen.expect("id", [1, None, 1, None, None, 6])
+
+
 def test_a_number_in_the_filter_needs_a_choice_unless_a_marker_rules_out_a_partition(
     start_own_nats, deploy, consume
 ):
     """Older NATS servers have no markers, and the client then can't find a partition's drops."""
-    stream = LinkedStream(start_own_nats, deploy, NATS_SUBJECT="{stream}.{collection}.{id}")
+    stream = LinkedStream(start_own_nats, deploy, NATS_SUBJECT="{stream}.{collection}.2.{id}")
     stream.insert([1])
-    follow = partial(consume, stream.nats, user="admin", collection="users", subject="cs.users.1")
+    follow = partial(consume, stream.nats, user="admin", collection="users", subject="cs.users.2.*")
     follow().run().expect("id", [1]).kill()
     assert stream.connector.terminate() == 0
     stream.ask("STREAM.PURGE.cs", {"filter": "cs_position.*"})

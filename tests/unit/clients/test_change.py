@@ -1,6 +1,7 @@
 """`make_change` builds the changes that users pass to their handlers in unit tests."""
 
 from datetime import UTC, datetime
+from itertools import pairwise
 
 import bson
 import pytest
@@ -42,6 +43,15 @@ def test_make_change_derives_the_action_from_the_operation():
     assert (update.database, update.collection) == ("x", "y")
     assert make_change("update", id=1).action == "none"
     assert make_change("drop").action == "clear"
+
+
+def test_each_made_change_is_newer_than_the_one_before():
+    """A handler that rejects outdated writes compares the ids, and a sweep the sequence numbers."""
+    made = [make_change("update", {"_id": 1}, truncated_arrays={"roles": 0}) for _ in range(20)]
+    for earlier, later in pairwise(made):
+        assert earlier.change_id < later.change_id
+        assert earlier.sequence < later.sequence
+    assert made[0].truncated_arrays == {"roles": 0}
 
 
 @pytest.mark.parametrize(("operation", "error"), [("isnert", "not an operation"), ("delete", "id")])

@@ -5,6 +5,7 @@ from datetime import UTC, datetime
 
 import pytest
 from bson import Decimal128, ObjectId
+from generate.change_vectors import lines
 from generate.stored_vectors import records
 from mnc_client import make_change, restore_change
 from mnc_client.change import _warn_of_plain_payload
@@ -15,6 +16,20 @@ def test_a_stored_change_is_restored_and_stored_again_unchanged(vector):
     change = restore_change(vector["stored"])
     stored = json.loads(change.to_json())
     assert {"stored": stored, "document": change.document, "headers": change.headers} == vector
+
+
+@pytest.mark.parametrize("vector", [*lines()])
+def test_a_line_of_tail_is_restored_with_the_arrays_that_its_update_has_shortened(vector):
+    change = restore_change(vector["line"])
+    assert vector == {
+        "line": vector["line"],
+        "action": change.action,
+        "key": change.key,
+        "sequence": change.sequence,
+        "id": change.change_id,
+        "payload": change.payload.decode(),
+        "truncated": change.truncated_arrays,
+    }
 
 
 def test_a_restored_change_has_its_id_and_its_bson_types():

@@ -29,6 +29,11 @@ export type ChangeBase<Document = Record<string, any>> = {
      * The paths that the update has removed.
      */
     removedFields?: string[] | undefined;
+    /**
+     * The new lengths of the arrays that the update
+     * has shortened. An update with a pipeline may report a removed item only here.
+     */
+    truncatedArrays?: Record<string, number> | undefined;
     message: JsMsg;
 };
 export type DocumentIdentity = {

@@ -17,7 +17,7 @@
  */
 export function followChanges<Document = Record<string, any>>(connection: NatsConnection, stream: string, collection: string, options?: StartOptions & PartitionOptions & RequestOptions & {
     yieldUnreadable?: boolean;
-}): AsyncGenerator<{
+}, ...args: any[]): AsyncGenerator<{
     changes: DeliveredChange<Document>[];
     position: string;
 }, void>;

@@ -20,7 +20,7 @@
  * @param {StartOptions & RequestOptions} [options]
  * @returns {AsyncGenerator<{messages: JsMsg[], position: string}, void>}
  */
-export function follow(connection: NatsConnection, stream: string, options?: StartOptions & RequestOptions): AsyncGenerator<{
+export function follow(connection: NatsConnection, stream: string, options?: StartOptions & RequestOptions, ...args: any[]): AsyncGenerator<{
     messages: JsMsg[];
     position: string;
 }, void>;
@@ -32,6 +32,7 @@ export function follow(connection: NatsConnection, stream: string, options?: Sta
 /** @import { Consumer, NatsConnection, RequestOptions } from "./session.mjs" */
 /** Without messages, a new position is yielded this often, or five times per `max_age`. */
 export const QUIET_MS: 30000;
+export const FOLLOW_OPTIONS: string[];
 /** Fetches what the audit asks for, and replaces its consumer after every interruption. */
 export class Reader {
     /**
@@ -53,7 +54,7 @@ export class Reader {
     needsHistory: boolean;
     fromNow: boolean;
     wantsDrops: boolean;
-    /** Whether a marker that names the partitions may yet call for #drops or an error. */
+    /** Whether the marker may call for #drops or an error. */
     mayLackDrops: boolean;
     /** Whether to yield the next new position without waiting for QUIET_MS. */
     owesEmptyRound: boolean;
@@ -66,6 +67,12 @@ export class Reader {
         deliveries: Delivery[];
         position: Position;
     }>;
+    /**
+     * Say whether a message has only matched the filters for drops.
+     *
+     * @param {JsMsg} message
+     */
+    isOutsideFilter(message: JsMsg): boolean;
     /**
      * Say whether mnc publishes updates without documents that exist.
      *
@@ -95,8 +102,8 @@ export type StartOptions = {
 };
 export type PartitionOptions = {
     /**
-     * If `subject` selects a partition: whether to yield the
-     * collection's drops, renames and snapshot boundaries too. Apply them only to that partition's
+     * If `subject` selects a tenant, a partition or an id: whether
+     * to yield the collection's drops, renames and snapshot boundaries too. Apply them only to those
      * documents. Without that choice, or if the events can't be found, the follower throws TypeError.
      */
     collectionEvents?: boolean | undefined;

@@ -11,6 +11,7 @@
  * @property {Partitions} [partitions]
  * @property {string} [exactSubject] The filter for the present events, if `subject` may match other
  *   collections too.
+ * @property {string} [events] The filter for the present events, with `*` for each variable token.
  * @property {string} [database]
  * @property {PartitionHistory} [history] Absent if the marker has no `partitionHistory`.
  */
@@ -101,6 +102,10 @@ export type Publication = {
      * collections too.
      */
     exactSubject?: string | undefined;
+    /**
+     * The filter for the present events, with `*` for each variable token.
+     */
+    events?: string | undefined;
     database?: string | undefined;
     /**
      * Absent if the marker has no `partitionHistory`.
