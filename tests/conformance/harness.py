@@ -35,10 +35,10 @@ _ROOT = _HERE.parents[1]
 _TIMEOUT_S = 60
 
 
-def manual_permissions():
-    """Return the subjects that the manual lets a consumer of `users` publish and subscribe to."""
+def manual_permissions(inbox="_INBOX"):
+    """Return the subjects that the manual permits a consumer of `users` with this inbox prefix."""
     section = (_ROOT / "docs" / "clients.md").read_text().partition("\n## Permissions\n")[2]
-    publish, subscribe = section.split("```")[1].split("subscribe:")
+    publish, subscribe = section.split("```")[1].replace("_INBOX_mailer", inbox).split("subscribe:")
     return {
         "publish": re.findall(r'"(.+)"', publish),
         "subscribe": re.findall(r'"(.+)"', subscribe),

@@ -42,7 +42,7 @@ def _permit(server, deployment, *uses, bucket=""):
             json.dumps(subjects)[1:-1]
             .replace("cs", deployment.stream)
             .replace("connector", deployment.stream)  # the name of the cluster
-            .replace("_INBOX", _INBOX_PREFIX)
+            .replace("_INBOX_mnc", _INBOX_PREFIX)
             .replace("<bucket>", bucket)
         )
     reload(server, _CONFIG.format(**permitted))
@@ -83,7 +83,7 @@ def test_the_permissions_block_in_the_manual_works_unedited(server, deploy, tmp_
     deployment = deploy(
         nats_server=server,
         make_stream=False,
-        **{**_LOGIN, "NATS_INBOX_PREFIX": "_INBOX"},
+        **{**_LOGIN, "NATS_INBOX_PREFIX": "_INBOX_mnc"},
         NATS_STREAM_NAME="cs",
         RAFT_CLUSTER_NAME="connector",
         RAFT_CLUSTER_SIZE="3",
