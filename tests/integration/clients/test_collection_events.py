@@ -6,6 +6,7 @@ import subprocess
 from contextlib import ExitStack
 from pathlib import Path
 
+from mnc_client.change import ACTIONS
 from tests.conformance.services import TIMEOUT_S, install_program, start_stream
 from tests.support.manual import code_blocks
 from tests.support.sinks import OPERATIONS
@@ -20,7 +21,6 @@ _PUBLISHED = [
     *("rename", "insert", "drop", "dropDatabase", "insert"),
 ]
 _HANDLED = [it for it in _PUBLISHED if not it.startswith("snapshot")]
-_ACTIONS = ["upsert" if it in {"insert", "read"} else "clear" for it in _HANDLED]
 
 
 def _publish_every_kind(stream):
@@ -47,22 +47,25 @@ def _operations(stream):
     return [it.subject.split(".")[3] for it in stream.events()]
 
 
-def _programs():
+def _programs(published):
     """Yield each program's language, its source, and the first word of each line that it prints."""
     workers = code_blocks("workers.md", "Run a worker")
     for language, source in zip(("python", "javascript", "go"), workers, strict=True):
-        from_start = re.sub(r"(?i), from_?now[=: ]+true", "", source)
-        yield language, from_start, _HANDLED
+        from_start = re.sub(r'(?i), "?from_?now"?: true', "", source)
+        yield language, from_start, ["insert"] * 3
     yield "python", code_blocks("consumers.md", "Read with a durable consumer")[0], _HANDLED
     tutorial = (_ROOT / "docs" / "tutorial.md").read_text().replace('"shop"', '"cs"')
     mailer, indexer = re.findall(r"cat >\w+\.py <<'END'\n(.*?)END\n", tutorial, re.DOTALL)
-    of_documents = [it for it in _HANDLED if it in {"insert", "read"}]
-    yield "python", mailer.replace('"customers"', '"users"'), of_documents
-    yield "python", indexer.replace('"orders", "payments"', '"users"'), _ACTIONS
+    yield "python", mailer.replace('"customers"', '"users"'), ["insert"] * 3
+    yield (
+        "python",
+        indexer.replace('"orders", "payments"', '"users"'),
+        [ACTIONS[it] for it in published],
+    )
 
 
 def test_each_program_gets_past_drops_renames_and_snapshots(start_stream, drivers, tmp_path):
-    """The README's handler is an excerpt of the Python worker, as `test_workers.py` checks."""
+    """The mailers react only to inserts. The README has an excerpt of the one in Python."""
     stream = start_stream(
         MONGO_WATCH_OPERATIONS=OPERATIONS,
         MONGO_SNAPSHOT="when_needed",
@@ -88,9 +91,10 @@ def test_each_program_gets_past_drops_renames_and_snapshots(start_stream, driver
             )
             return [line.split()[0] for line in output.read_text().splitlines()]
 
-        for number, (language, source, expected) in enumerate(_programs()):
+        for number, (language, source, expected) in enumerate(_programs(published)):
             if language in drivers:
-                assert printed(language, source, f"manual{number}", len(expected)) == expected
+                words = printed(language, source, f"manual{number}", len(expected))
+                assert sorted(words) == sorted(expected)  # some of them run concurrently
         shared = (_ROOT / "examples" / "python" / "share_orders.py").read_text()
         shared = shared.replace('"orders"', '"users"')
         subjects = printed("python", shared, "shared", len(published), url, "0", "2")

@@ -145,13 +145,16 @@ def test_each_step_prints_what_the_tutorial_shows(demo, tmp_path):
                 assert time.monotonic() < deadline, f"{commands}\n{output}"
 
 
-def test_the_readmes_three_instances_survive_a_kill_and_give_way_to_a_single_one(demo, tmp_path):
+def test_the_readmes_single_instance_gives_way_to_three_that_survive_a_kill(demo, tmp_path):
+    """The demo's servers stand for the user's, so this connector needs names of its own."""
     section = (_ROOT / "README.md").read_text().partition("## Use your own data")[2]
     page = _with_ports(f"{section}HTTP_PORT=3000", demo, "3000", "3001", "3002")
-    _, settings, of_demo, cluster, single = re.findall(r"```sh\n(.*?)```", page, re.DOTALL)
-    others = f"{of_demo}export HTTP_HOST=127.0.0.1 {page.splitlines()[-1]}\n"
+    page = page.replace("replicaSet=rs0", "replicaSet=mnc")
+    _, settings, single, cluster = re.findall(r"```sh\n(.*?)```", page, re.DOTALL)
+    names = "NATS_STREAM_NAME=own RAFT_CLUSTER_NAME=own"
+    others = f"export {names} HTTP_HOST=127.0.0.1 {page.splitlines()[-1]}\n"
     (insert_and_look,) = re.findall(r"```bash\n(.*?)```", page, re.DOTALL)
-    uri, changes = re.search(r'MONGO_URI="(.*?)"', of_demo)[1], count(1)
+    uri, changes = re.search(r'MONGO_URI="(.*?)"', settings)[1], count(1)
 
     def publishes_a_change_of_each_collection():
         with MongoClient(uri) as client:
@@ -163,17 +166,15 @@ def test_the_readmes_three_instances_survive_a_kill_and_give_way_to_a_single_one
         )
 
     with closing(_Terminal(tmp_path)) as terminal:
-        output = terminal.run(f". .venv/bin/activate\n{settings}{others}{cluster}")
+        output = terminal.run(f". .venv/bin/activate\n{settings}{others}{single}")
         assert "FAILED" not in output, output
         assert re.search(r"`/health` answers `(.*?)`", page)[1] in output
-        (log_of_killed,) = re.findall(r"2>(\S+) & c=", cluster)
-        assert "lane.acquired" in (tmp_path / log_of_killed).read_text()
         assert re.search(r"users +insert", terminal.run(insert_and_look))
+        publishes_a_change_of_each_collection()
+        assert "FAILED" not in terminal.run(cluster)
         publishes_a_change_of_each_collection()
         wait_until(
             lambda: "has not responded" in terminal.run("mnc status\n"),
             timeout_s=_TIMEOUT_S,
             what="the warning about the killed instance",
         )
-        assert "FAILED" not in terminal.run(single)
-        publishes_a_change_of_each_collection()
