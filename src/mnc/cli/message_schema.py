@@ -104,7 +104,8 @@ def _changes(own: CollectionSettings, namespace: Schema) -> Sequence[Schema]:
         is_required = own.mongo_full_document == "required"
         updated[f"fullDocument{suffix}"] = _DOCUMENT if is_required else _or_null(_DOCUMENT)
     updated[f"updateDescription{suffix}"] = description
-    removal = {} if own.mongo_query == NO_QUERY else {"unmatched_": {"const": True}}
+    has_removals = own.mongo_query != NO_QUERY or own.update_filter.tenants
+    removal = {"unmatched_": {"const": True}} if has_removals else {}
     written = {"enum": ["insert", "replace", "read"]}
     return [
         _object("Written", operationType=written, **common, **{f"fullDocument{suffix}": _DOCUMENT}),

@@ -40,6 +40,8 @@ class CaptureOptions:
     """The query that selects documents, as text."""
     updates: UpdateFilter = UpdateFilter()  # noqa: RUF009 - frozen
     """Which updates MongoDB sends."""
+    tenant_paths: tuple[str, ...] = ()
+    """The fields of `{tenant:PATH}` in NATS_SUBJECT."""
 
     @classmethod
     def of(cls, namespace: Namespace, settings: CollectionSettings, selections: Selections) -> Self:
@@ -54,6 +56,7 @@ class CaptureOptions:
             passes_endings=bool(settings.nats_kv_bucket) and settings.mongo_pipeline != NO_PIPELINE,
             query=settings.mongo_query,
             updates=settings.update_filter,
+            tenant_paths=settings.update_filter.tenants,
         )
 
 

@@ -9,7 +9,7 @@ from tests.support.missing import require_compiled_encoder
 from tests.unit.encode.bson_values import damaged
 
 from mnc.encode.raw_events import edit_fields
-from mnc.mongo.filters import query
+from mnc.mongo.decode import raw_documents
 
 require_compiled_encoder()
 
@@ -21,8 +21,8 @@ _DOCUMENTS = st.dictionaries(
 @given(_DOCUMENTS, _DOCUMENTS)
 def test_c_and_python_apply_the_same_field_edits_to_a_bson_document(document, edits):
     """`edit_fields` replaces or removes fields in raw BSON, and has a C and a Python version."""
-    with patch.object(query, "edit_fields", lambda *_: b""):
-        assert edit_fields(document, edits) == query.edited_fields(document, edits)
+    with patch.object(raw_documents, "edit_fields", lambda *_: b""):
+        assert edit_fields(document, edits) == raw_documents.edited_fields(document, edits)
 
 
 @given(st.randoms(use_true_random=False), _DOCUMENTS)
