@@ -10,7 +10,6 @@ from tests.deploy.charts import templated
 from tests.deploy.checkout import ROOT
 from tests.stage.single_instance import watching
 
-from mnc.config.filter_mistakes import post_image_hints
 from mnc.config.filter_summary import filter_summary
 
 _QUERY = '{"account.closed":{"$ne":true}}'
@@ -56,13 +55,12 @@ def test_a_second_connector_has_the_same_settings_in_compose_and_helm(tmp_path):
     assert variables.keys().isdisjoint(service["environment"])
 
 
-def test_the_shell_examples_survive_compose_and_need_no_post_images():
+def test_the_shell_examples_survive_compose():
     pages = "".join(it.read_text() for it in (ROOT / "README.md", *ROOT.glob("docs/*.md")))
     examples = re.findall(r"export (MONGO_QUERY|MONGO_PIPELINE)='(.*?)'", pages)
     assert examples
-    for name, text in examples:
+    for _, text in examples:
         assert _through_compose(text) == text
-        assert not any(post_image_hints(watching("users", **{name.lower(): text})))
 
 
 def test_the_outbox_inherits_no_filter_that_drops_messages():

@@ -26,7 +26,7 @@ async def name_findings(settings: Settings, watched: Sequence[Namespace]) -> Seq
 
 async def shard_key_findings(mongo: MongoConnection, settings: Settings) -> Sequence[Finding]:
     """Return a problem for each hidden shard key. Raises SourceError."""
-    if not any(own.hidden_fields or own.mongo_include_fields for own in settings.for_sections):
+    if not any(hidden_fields(own, key=settings.mongo_mask_key) for own in settings.for_sections):
         return ()
     try:
         keys = await mongo.ask_source(_shard_keys, mongo)

@@ -14,6 +14,7 @@ from mnc.cli.console import EscapingConsole, text_table
 from mnc.cli.message_schema import event_schema
 from mnc.cli.output import print_json, print_row, tell
 from mnc.config import toml_schema
+from mnc.config.leaks import Leaks
 from mnc.config.load import (
     SettingInForce,
     find_setting_warnings,
@@ -38,7 +39,7 @@ def config(*, as_json: bool, schema: bool, events: str | None) -> None:
     On a terminal, the output is a table. Piped, each setting is a line of tab-separated fields: the
     name, the value, the source (environment, secret file, TOML file, NATS context or default), and
     the file, if any. URIs are shown without credentials and options, and other secrets as ***.
-    Warnings about likely mistakes go to standard error.
+    Likely mistakes, and hidden paths that have two readings, are reported on standard error.
 
     Editors can use the schema from --schema to validate and complete the TOML file. Consumers can
     generate types from the schema that --events prints.
@@ -53,9 +54,12 @@ def config(*, as_json: bool, schema: bool, events: str | None) -> None:
         (namespace,) = watched(settings, [events])
         print_json(json.dumps(event_schema(settings.for_collection(namespace)), indent=2))
         return
-    in_force = settings_in_force(os.environ)
-    for warning in find_setting_warnings(os.environ, load_safe_settings(os.environ)):
+    settings = load_safe_settings(os.environ)
+    in_force = settings_in_force(os.environ, settings)
+    for warning in find_setting_warnings(os.environ, settings):
         tell(f"{warning.problem}; {warning.remedy}")
+    for reading in Leaks(settings).readings():
+        tell(reading)
     if as_json:
         print_json(to_indented_json({"settings": [asdict(setting) for setting in in_force]}))
     elif sys.stdout.isatty():

@@ -85,8 +85,11 @@ class _Preview:
         """Print messages of these collections, or of all watched ones. Raises SourceError."""
         await self._mongo.check()  # the calls below may wait much longer for a server
         namespaces = namespaces or await watched_collections(self._mongo, self._settings.selections)
-        if leaks := Leaks(self._settings).of_collections(namespaces):
-            raise unsafe_settings(leaks)
+        leaks = Leaks(self._settings)
+        if found := leaks.of_collections(namespaces):
+            raise unsafe_settings(found)
+        for reading in leaks.readings(namespaces):
+            tell(reading)
         for namespace in namespaces:
             name = self._settings.key_of(namespace)
             own = self._settings.for_collection(namespace)

@@ -8,6 +8,7 @@ the result must depend on nothing but fields that the query names. That rules ou
 import json
 import re
 from collections.abc import Iterator, Mapping
+from functools import cache
 from itertools import takewhile
 from typing import Final
 
@@ -53,6 +54,7 @@ def check_query(text: str) -> str:
     return json.dumps(json.loads(text), separators=(",", ":"), ensure_ascii=False)
 
 
+@cache  # for each of hundreds of sections
 def queried_paths(text: str) -> tuple[str, ...]:
     """Return the fields that a query reads. Raises ValueError for an unsupported operator.
 
@@ -63,16 +65,6 @@ def queried_paths(text: str) -> tuple[str, ...]:
         first, *others = path.split(".")
         paths.add(".".join([first, *takewhile(lambda it: not it.isdecimal(), others)]))
     return tuple(sorted(paths))
-
-
-def state_paths(text: str) -> Iterator[str]:
-    """Yield the fields by which a document may enter a query's result and leave it again.
-
-    An id never changes, and a flag such as `deletedAt` is usually set once, to end a match.
-    """
-    for name, condition in parse_query(text).items():
-        if condition not in (None, {"$exists": False}, {"$ne": True}):
-            yield from (it for it in _in_query({name: condition}) if it.split(".")[0] != "_id")
 
 
 def _in_query(query: Mapping[str, object]) -> Iterator[str]:

@@ -21,10 +21,10 @@ _CONFIGS: Final = ("CONFIG", "CONFIGURATION", "CFG", "SETTINGS", "TOML")
 def meant_list(variable: str) -> str | None:
     """Return the list of fields that a variable is a misspelling of, if any."""
     words = _words(variable)
+    has_owner = any(_is_like(it, _OWNERS) for it in words)
+    rest = [it for it in words if has_owner and not _is_like(it, (*_OWNERS, *_FILLERS))]
     for setting, verbs in _VERBS.items():
-        rest = [it for it in words if not _is_like(it, (*_OWNERS, *_FILLERS))]
-        has_owner = any(_is_like(it, _OWNERS) for it in words)
-        is_close = has_owner and len(rest) == 1 and _closest_verb(rest[0]) in verbs
+        is_close = len(rest) == 1 and _closest_verb(rest[0]) in verbs
         if is_close or setting.replace("_", "") in {"".join(words), "MONGO" + "".join(words)}:
             return setting
     return None
