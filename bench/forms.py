@@ -44,7 +44,10 @@ _FORMS: Mapping[str, Mapping[str, str]] = {
     "with an allow-list": {"MONGO_INCLUDE_FIELDS": "customer.name,status,createdAt,items"},
     "with a masked field": {"MONGO_MASK_FIELDS": f"{_FIELD}:redact"},
     "with a hashed field": {"MONGO_MASK_FIELDS": f"{_FIELD}:hash", "MONGO_MASK_KEY": 16 * "x"},
-    "with a query": {"MONGO_QUERY": '{"deleted": {"$ne": true}}'},
+    "with a query": {
+        "MONGO_QUERY": '{"deleted": {"$ne": true}}',
+        "MONGO_FULL_DOCUMENT": "updateLookup",
+    },
     "with ignored updates": {"MONGO_IGNORE_UPDATES_OF": "lastSeen,updatedAt,__v"},
     "with CloudEvents headers": {"NATS_CLOUDEVENTS": "true"},
     "with two header fields": {"NATS_HEADER_FIELDS": f"status,{_FIELD}"},
@@ -62,7 +65,10 @@ _FORMS: Mapping[str, Mapping[str, str]] = {
 _UPDATE_FORMS: Mapping[str, Mapping[str, str]] = {
     **{it: _FORMS[it] for it in ("change event", "with a query", "with ignored updates")},
     "with watched updates": {"MONGO_WATCH_UPDATES_OF": "status,items.price"},
-    "with a query that removes all": {"MONGO_QUERY": '{"status": {"$ne": "shipped"}}'},
+    "with a query that removes all": {
+        "MONGO_QUERY": '{"status": {"$ne": "shipped"}}',
+        "MONGO_FULL_DOCUMENT": "updateLookup",
+    },
 }
 
 _LARGE = bundle(1000)

@@ -9,9 +9,10 @@ from tests.support.sinks import TIMEOUT_S, wait_until_equal
 from tests.support.waiting import wait_until
 
 _SECTIONS = {
-    "lookup": {"mongo_query": '{"deleted": {"$ne": true}}'},
+    "lookup": {"mongo_query": '{"deleted": {"$ne": true}}', "mongo_full_document": "updateLookup"},
     "before": {
         "mongo_query": '{"$or": [{"items": {"$elemMatch": {"n": {"$gt": 1}}}}, {"pay.state": 1}]}',
+        "mongo_full_document": "updateLookup",
         "mongo_full_document_before_change": "whenAvailable",
     },
     "images": {
@@ -22,6 +23,7 @@ _SECTIONS = {
     },
     "collated": {
         "mongo_query": '{"status": "paid"}',
+        "mongo_full_document": "updateLookup",
         "mongo_pipeline": '[{"$unset": "fullDocument.absent"}]',
     },
 }
@@ -122,7 +124,9 @@ def test_postgres_tables_and_kv_buckets_are_updated_when_the_query_changes(make_
     sink = None
     steps = [({"n": 0}, 1), ({"n": 1}, 2), ({"n": 1}, 2), ({}, 3)]
     for query, snapshots in steps[:2] if bucket else steps:
-        connector = deployment.start_ready(MONGO_QUERY=json.dumps(query))
+        connector = deployment.start_ready(
+            MONGO_QUERY=json.dumps(query), MONGO_FULL_DOCUMENT="updateLookup"
+        )
         sink = sink or world.sink("users")
         world.users.update_many({"_id": {"$lt": 2}}, {"$inc": {"round": 1}})
         wait_until_equal(world.users, world.query, "users", where=query)

@@ -32,6 +32,7 @@ DEPLOYMENT = {
     "HTTP_ADMIN_TOKEN": _ADMIN_TOKEN,
     "HTTP_SHOW_DOCUMENTS": "true",
     "MONGO_QUERY": '{"deletedAt": null}',
+    "MONGO_FULL_DOCUMENT": "updateLookup",
     "NATS_OVERSIZE": "deadletter",
     "NATS_STREAM_MAX_AGE": "7d",
     "NATS_STREAM_MAX_BYTES": "100MiB",

@@ -38,7 +38,12 @@ def unknowns(settings, monkeypatch):
     with MongoClient(settings["MONGO_URI"]) as client:
         for name in ("a", "b", "c"):
             client.get_default_database()[name].insert_one({"ssn": 1})
-    own = {"MONGO_WATCH_COLLECTIONS": "*", "MONGO_QUERY": '{"x": 1}', "MONGO_EXCLUDE_FIELDS": "ssn"}
+    own = {
+        "MONGO_WATCH_COLLECTIONS": "*",
+        "MONGO_QUERY": '{"x": 1}',
+        "MONGO_FULL_DOCUMENT": "updateLookup",
+        "MONGO_EXCLUDE_FIELDS": "ssn",
+    }
 
     def check():
         checked = run_check(settings | own, "--json", "--timeout", "60")

@@ -19,7 +19,11 @@ _MISS = "MONGO_QUERY matches no sampled document of the collection, because of s
 
 @pytest.fixture
 def own(settings):
-    return settings | {"MONGO_WATCH_COLLECTIONS": "orders_*,users", "MONGO_QUERY": _QUERY}
+    return settings | {
+        "MONGO_WATCH_COLLECTIONS": "orders_*,users",
+        "MONGO_QUERY": _QUERY,
+        "MONGO_FULL_DOCUMENT": "updateLookup",
+    }
 
 
 @pytest.fixture

@@ -93,7 +93,9 @@ def test_check_and_the_service_agree_that_a_first_match_or_a_dismissal_settles_a
 
 
 def test_check_reports_a_working_query_whose_common_field_was_renamed_since(deploy):
-    deployment = deploy(collections=["cars"], MONGO_QUERY='{"kind": "car"}')
+    deployment = deploy(
+        collections=["cars"], MONGO_QUERY='{"kind": "car"}', MONGO_FULL_DOCUMENT="updateLookup"
+    )
     connector = deployment.start_ready()
     deployment.db.cars.insert_many({"kind": "car"} for _ in range(20))
     _wait_for_records(deployment, "common")

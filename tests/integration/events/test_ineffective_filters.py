@@ -90,7 +90,9 @@ def test_filter_mistakes_that_depend_on_the_data_are_reported_by_check_preview_a
 def test_a_query_that_is_meant_for_another_collection_is_shown_and_reported(deploy):
     """The outbox is always empty, so only its events can show that the query doesn't fit."""
     deployment = deploy(
-        collections=["orders", "users", "outbox"], MONGO_QUERY=json.dumps({"status": CANARY})
+        collections=["orders", "users", "outbox"],
+        MONGO_QUERY=json.dumps({"status": CANARY}),
+        MONGO_FULL_DOCUMENT="updateLookup",
     )
     db = deployment.db
     db.orders.insert_one({"status": "new"})

@@ -14,7 +14,10 @@ def test_only_a_document_that_stops_matching_the_query_gets_the_unmatched_header
     The header `Mnc-Unmatched` lets consumers distinguish that event from a real delete.
     """
     deployment = deploy(
-        collections=["users"], MONGO_QUERY='{"active": true}', MONGO_EXCLUDE_FIELDS=hidden
+        collections=["users"],
+        MONGO_QUERY='{"active": true}',
+        MONGO_FULL_DOCUMENT="updateLookup",
+        MONGO_EXCLUDE_FIELDS=hidden,
     )
     deployment.start_ready()
     deployment.db.users.insert_many({"_id": it, "active": True} for it in (1, 2))
@@ -28,7 +31,9 @@ def test_only_a_document_that_stops_matching_the_query_gets_the_unmatched_header
 
 
 def test_the_check_preview_and_verify_commands_apply_the_query_filter(deploy):
-    deployment = deploy(collections=["users"], MONGO_QUERY='{"n": 1}')
+    deployment = deploy(
+        collections=["users"], MONGO_QUERY='{"n": 1}', MONGO_FULL_DOCUMENT="updateLookup"
+    )
     deployment.start_ready(MONGO_QUERY="")
     deployment.db.users.insert_one({"_id": 0, "n": 0})
     assert "MONGO_QUERY matches no sampled document" in deployment.run("check").stdout

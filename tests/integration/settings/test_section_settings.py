@@ -107,7 +107,13 @@ _ROWS = {
     "mongo_full_document_before_change": _Row(
         "required", lambda it: it.payload("update").get("fullDocumentBeforeChange"), _ADA, None
     ),
-    "mongo_query": _Row('{"age": 0}', lambda it: "insert" in it.operations(), False, True),
+    "mongo_query": _Row(
+        '{"age": 0}',
+        lambda it: "insert" in it.operations(),
+        False,
+        True,
+        {"MONGO_FULL_DOCUMENT": "updateLookup"},
+    ),
     "mongo_watch_updates_of": _Row(["ssn"], lambda it: "update" in it.operations(), False, True),
     "mongo_ignore_updates_of": _Row(["age"], lambda it: "update" in it.operations(), False, True),
     "mongo_pipeline": _Row(
