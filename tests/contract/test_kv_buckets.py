@@ -333,8 +333,8 @@ async def test_a_purge_planned_before_a_bucket_was_recreated_removes_no_keys(
 ):
     """After a collection drop, mnc purges its key-value bucket up to the drop's sequence number.
 
-    If the bucket is recreated just before the purge, the purge must fail: the same sequence numbers
-    now belong to documents that exist.
+    If an operator recreates the bucket just before the purge, the purge must fail: lower sequence
+    numbers now belong to documents that exist.
     """
     it = await _begin(server := start_own_nats(), nursery)
     await it.bucket.ensure(_FORM)
@@ -343,9 +343,29 @@ async def test_a_purge_planned_before_a_bucket_was_recreated_removes_no_keys(
     await it.wait_copied(3)
     boundary = (await it.bucket.boundaries()).oldest
     await _ask(server, "STREAM.DELETE.KV_users")
+    await _ask(server, "STREAM.CREATE.KV_users", name="KV_users", subjects=["$KV.users.>"])
     await KvBucket(it.session, _WANTED).ensure(BucketGeneration("settings", 3, "second"))
     await it.publish("insert", 3, 4)
     await it.wait_copied(5)
     with pytest.raises(NatsUnavailableError):
         await it.bucket.remove_before(boundary)
     await it.wait_for({"3": "", "4": ""})
+
+
+@_ON_ALL
+async def test_a_recreated_bucket_is_reconciled_and_continues_after_its_old_sequence_numbers(
+    version, start_own_nats, nursery
+):
+    """Its events may have expired, and its watchers resume where they were."""
+    it = await _begin(server := start_own_nats(version=version), nursery)
+    await it.publish("insert", "ada", "bob")
+    await it.bucket.ensure(_FORM)
+    await it.wait_copied(2)
+    before = await _ask(server, "STREAM.INFO.KV_users")
+    await _ask(server, "STREAM.DELETE.KV_users")
+    await KvBucket(it.session, _WANTED).ensure(_FORM)  # as another instance would
+    assert await it.bucket.ensure(_FORM)
+    assert not await it.bucket.ensure(_FORM)
+    await it.wait_copied(2)
+    after = await _ask(server, "STREAM.INFO.KV_users")
+    assert before["state"]["last_seq"] < after["state"]["first_seq"] < 2**53

@@ -15,7 +15,7 @@ _USERS = 20
 
 async def _watch_through(url, rebuild):
     """Call `rebuild` once a watcher has every user; return when it has each one's last version."""
-    async with await nats.connect(url) as client, asyncio.timeout(120):
+    async with await nats.connect(url.split(",")) as client, asyncio.timeout(120):
         watcher, versions = await (await client.jetstream().key_value("users")).watchall(), {}
         async for entry in watcher:
             if entry is None:
@@ -28,7 +28,8 @@ async def _watch_through(url, rebuild):
 
 
 @pytest.mark.short_timers("buckets")
-@pytest.mark.parametrize("replicas", [1, pytest.param(3, marks=pytest.mark.nightly)])
+@pytest.mark.nightly  # a watcher takes half a minute to notice that its consumer is gone
+@pytest.mark.parametrize("replicas", [1, 3])
 def test_a_deleted_bucket_gets_its_expired_documents_and_its_watchers_continue(
     deploy, start_own_nats, replicas
 ):
