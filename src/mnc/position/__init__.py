@@ -245,6 +245,7 @@ The modules, in reading order
 | `lost_snapshots` | how snapshots are repeated after the stream lost them |
 | `requests` | snapshots, rewinds and pauses |
 | `release` | dropped collections |
+| `snapshots`, `new_names` | when a snapshot begins without a request |
 | `inputs`, `questions`, `plan` | what both phases of a start receive, may ask, and return |
 | `foreign` | positions of another database, owner or MongoDB |
 | `relocation` | the first phase: positions and pauses after a change of the settings |

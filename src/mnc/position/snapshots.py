@@ -2,7 +2,8 @@
 
 A snapshot repairs the consumers that keep documents, but makes a handler act on every document
 again. So by default, one begins only if the stream itself has told consumers to discard documents
-that exist. The modules that notice a cause ask `begins_snapshot`, and only carry out its answer.
+that they may have, and that exist. The modules that notice a cause ask `begins_snapshot`, and only
+carry out its answer.
 """
 
 from enum import Enum, auto
@@ -20,7 +21,8 @@ class Cause(Enum):
     REPLACEMENT = auto()
     """A published rename has put documents in place, or they have survived a published drop."""
     FIRST_WATCH = auto()
-    """The collection or its name is new to the stream, or `mnc forget` has made it new."""
+    """The collection is new to the stream, or `mnc forget` has made it new. This takes the place of
+    REPLACEMENT for a name that nobody has a copy of; see `mnc.position.new_names`."""
     GAP = auto()
     """Changes left the oplog before they were read, and the collection continues after them."""
     LOSS = auto()

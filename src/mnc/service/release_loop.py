@@ -99,7 +99,7 @@ class ReleaseLoop:
         if not finished and not needs_record:
             return error
         # A collection may have been recreated before discovery saw the drop.
-        existing = await self._source.existing(among=finished)
+        existing = await self._source.existing(among=finished.keys())
         current, _ = await self._state.checkpointed(self._state.record)
         async with self._state.lock:
             for namespace in existing:
@@ -116,8 +116,9 @@ class ReleaseLoop:
             }
             if not released and not needs_record:
                 return error
+            new_names = {it for it in released if finished[it].is_new_name}
             if await self._state.store_record(
-                self._state.known - released, last=self._state.record
+                self._state.known - released, last=self._state.record, new_names=new_names
             ):
                 self._state.known -= released
                 for namespace in sorted(released):

@@ -86,10 +86,9 @@ async def test_with_never_and_without_renames_only_its_later_changes_are_publish
     assert world.published == ["insert"]
 
 
-@pytest.mark.parametrize("snapshot", ["never", "initial"])
 @virtual_time
-async def test_every_published_rename_is_followed_by_its_documents(snapshot):
-    world = _World(snapshot, "insert,rename")
+async def test_every_published_rename_is_followed_by_its_documents():
+    world = _World("initial", "insert,rename")
     await world.run_for(60, world.make_report)
     await world.run_for(60, world.make_report)
     assert world.published == ["rename", *_READS] * 2

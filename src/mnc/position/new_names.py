@@ -1,0 +1,41 @@
+"""Know whether a name is *new*: only a glob matches it, and none of its documents was published.
+
+A rename onto a name is followed by a snapshot, to repair the consumers' copies. Nobody has a copy
+of a new name, which may well be the backup of an excluded collection. So that rename is a first
+watch (`Cause.FIRST_WATCH`). Events such as a rename or a drop don't make a name known, or a nightly
+backup would be published in its second night.
+
+The marker and the checkpoint record that a name is new, until the first batch with a document or a
+backfill. A record without that field counts as published. After a release, the release record
+remembers which of the latest names were still new.
+"""
+
+from mnc.model import NO_MESSAGE
+from mnc.position.inputs import Policy, Stored
+from mnc.position.model import Marker, Position, SavedCheckpoint
+from mnc.position.questions import Ask
+from mnc.position.relocation.records import OtherCheckpoint, OtherCheckpoints, OtherMarkers, is_own
+
+
+def is_new_name(
+    position: Position, stored: Stored, checkpoint: SavedCheckpoint, policy: Policy, ask: Ask
+) -> bool:
+    """Return `Marker.is_new_name` for a collection that continues at `position`."""
+    is_a_copy_kept = policy.bucket_digest is not None
+    if policy.searched_in is None or is_a_copy_kept or position.backfill is not None:
+        return False
+    in_stream = stored.in_stream
+    if in_stream is not None and in_stream.marker is not None:
+        has_later_events = in_stream.marker.position.token < in_stream.position.token
+        return in_stream.marker.is_new_name and not has_later_events
+    if checkpoint.stream_seq != NO_MESSAGE:
+        has_later_events = bool(in_stream and checkpoint.position.token < in_stream.position.token)
+        return checkpoint.is_new_name and not has_later_events
+    if stored.release is not None and policy.namespace in stored.release.recent:
+        return policy.namespace in stored.release.new_names
+    if in_stream is not None:
+        return False
+    # Consumers take their copies along when they move to another stream.
+    saved = [it for it in ask(OtherCheckpoints()) if not it.is_provisional]
+    elsewhere: list[OtherCheckpoint | Marker] = [*saved, *ask(OtherMarkers()).values()]
+    return all(it.is_new_name for it in elsewhere if is_own(it, policy.connector))
