@@ -110,7 +110,8 @@ class Kind(Enum):
     )
     SNAPSHOT_BLOCKED = _Definition(
         "critical",
-        "MongoDB rejects the queries of a snapshot, or doesn't answer them",
+        "MongoDB rejects the queries of a snapshot or doesn't answer them, or the collection is "
+        "replaced faster than its snapshot ends",
         "check that MongoDB is up and not overloaded, or run `mnc snapshot --cancel`",
         "events.md#snapshots",
         Readiness.UNREADY,

@@ -65,6 +65,8 @@ class FakeCheckpointCollection:
         """Each write is an entry in the oplog of `source`. `home` is the database in MONGO_URI."""
         self.database = SimpleNamespace(name=home, get_collection=lambda *_, **__: self)
         self.source = source or FakeSource()
+        self.neighbours = {}
+        """The checkpoint collections of other connectors in the same MongoDB, by name."""
         self.latency = latency
         self.faults = Script()
         """The errors with which commands fail before they reach the server."""
@@ -194,7 +196,7 @@ class FakeCheckpointCollection:
     @property
     def client(self):
         """A client for queries about other collections and the oplog."""
-        return _OtherCollections(self.source)
+        return _OtherCollections(self)
 
     def read_member(self):
         """Return None, because there is only one member to read from."""
@@ -326,8 +328,8 @@ class FakeCheckpointCollection:
 class _OtherCollections:
     """The parts of `MongoClient` that the drivers use outside the checkpoint collection."""
 
-    def __init__(self, source):
-        self._source = source
+    def __init__(self, checkpoints):
+        self._source, self._checkpoints = checkpoints.source, checkpoints
 
     @property
     def local(self):
@@ -341,7 +343,7 @@ class _OtherCollections:
         return [{"name": self._source.database}]
 
     def __getitem__(self, _):
-        return _Database(self._source)
+        return _Database(self._checkpoints)
 
     @property
     def admin(self):
@@ -350,11 +352,16 @@ class _OtherCollections:
 
 
 class _Database:
-    def __init__(self, source):
-        self._source = source
+    def __init__(self, checkpoints):
+        self._source, self._checkpoints = checkpoints.source, checkpoints
 
     def list_collection_names(self, **_):
-        return self._source.collections()
+        return {*self._source.collections(), *self._checkpoints.neighbours}
+
+    def get_collection(self, name, **_):
+        if name in self._source.collections():
+            return SimpleNamespace(find_one=lambda _: None)
+        return self._checkpoints.neighbours.get(name, self._checkpoints)
 
     def list_collections(self, **_):
         return [{"name": it, "type": "collection"} for it in self._source.collections()]

@@ -14,6 +14,7 @@ class FakeMongoConnection:
     """See `MongoConnection`. The replica set is healthy whenever it can be reached."""
 
     is_majority_missing = is_shard_member = False
+    named_servers = ("0a1b2c3d",)
     replica_set = SimpleNamespace(warnings=tuple)
     ask_source = MongoConnection.ask_source
     ask_store = MongoConnection.ask_store

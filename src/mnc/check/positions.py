@@ -14,9 +14,16 @@ from mnc.errors import CheckpointError, MncError, NatsError, NatsRefusedError, R
 from mnc.formatting import format_duration, format_names
 from mnc.lane import ROUND_S
 from mnc.model import ClusterTime, LostHistory, Namespace
+from mnc.mongo.connection.uri import parse_uri
 from mnc.mongo.read.change_stream import is_in_future
 from mnc.mongo.read.oplog_window import is_ending
-from mnc.position.foreign import FOREIGN_MARKER_REMEDY, check_database, is_own_marker
+from mnc.position.foreign import (
+    FOREIGN_MARKER_REMEDY,
+    check_database,
+    is_other_address,
+    is_own_marker,
+    last_servers,
+)
 from mnc.position.model import SavedCheckpoint, StreamPosition
 from mnc.position.resume import resume_from
 from mnc.problems import Kind
@@ -125,7 +132,8 @@ def _unusable(
 ) -> Iterator[Finding]:
     """Report positions in the future or before the oplog: as a problem if the collection stops."""
     outcomes = defaultdict[str, list[str]](list)
-    policies = {it: _policy_for(it, settings, markers, in_mongo) for it in lost}
+    servers = parse_uri(settings.mongo_uri.get_secret_value()).servers if lost else ()
+    policies = {it: _policy_for(it, settings, markers, in_mongo, servers) for it in lost}
     for it, outcome in {**dict.fromkeys(ahead, "ahead"), **policies}.items():
         outcomes["forget" if it in in_mongo.forgotten else outcome].append(settings.key_of(it))
     for outcome, keys in outcomes.items():
@@ -164,12 +172,18 @@ def _unusable(
 
 
 def _policy_for(
-    lost: Namespace, settings: Settings, markers: Markers, in_mongo: KnownPositions
+    lost: Namespace,
+    settings: Settings,
+    markers: Markers,
+    in_mongo: KnownPositions,
+    servers: Sequence[str],
 ) -> LostHistory | Literal["foreign"]:
     """Return what `mnc serve` does with a collection whose position has left the oplog."""
     marker, stored = markers.get(lost), (in_mongo.stored or {}).get(lost)
     checkpoint = stored if isinstance(stored, SavedCheckpoint) else None
-    if isinstance(marker, StreamPosition) and not is_own_marker(marker, checkpoint):
+    found = marker if isinstance(marker, StreamPosition) else None
+    is_moved = is_other_address(last_servers(found, checkpoint), servers)
+    if is_moved or (found is not None and not is_own_marker(found, checkpoint)):
         return "foreign"
     return settings.for_collection(lost).lost_history
 

@@ -88,8 +88,8 @@ The only gaps are those that an operator causes:
 
 - A position that has left the oplog is replaced if MONGO_ON_HISTORY_LOST or MONGO_SNAPSHOT says so.
 - A collection that moves to a new stream begins now if its position has left the oplog, or if no
-  record of its position can be found. If it begins with a snapshot, that replaces its pending
-  changes. `relocation` lists the combined moves that can also skip changes.
+  record of its position can be found. `relocation` lists the combined moves that can also skip
+  changes.
 - A forgotten collection starts over.
 - The events of a purged or replaced stream aren't published again.
 
@@ -247,7 +247,7 @@ The modules, in reading order
 | `release` | dropped collections |
 | `snapshots`, `new_names` | when a snapshot begins without a request |
 | `inputs`, `questions`, `plan` | what both phases of a start receive, may ask, and return |
-| `foreign` | positions of another database, owner or MongoDB |
+| `foreign` | positions of another database, owner or MongoDB, such as a clone |
 | `relocation` | the first phase: positions and pauses after a change of the settings |
 | `start` | the second phase: `plan_start`, which combines all of these |
 | `format` | the stored fields |

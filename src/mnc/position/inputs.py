@@ -35,6 +35,8 @@ class Policy:
     namespace: Namespace
     connector: str | None = None
     """RAFT_CLUSTER_NAME, by which a connector recognises its own markers in other streams."""
+    servers: tuple[str, ...] = ()
+    """The servers in MONGO_URI, as in `Marker`."""
     epoch: Epoch = SINGLE_INSTANCE
     """A single instance has epoch 0. It can take over from any owner, and any owner from it."""
     snapshot_setting: SnapshotSetting = "never"
@@ -42,7 +44,8 @@ class Policy:
     """What to do if the position in this stream has left the oplog. Relocation ignores this.
 
     "stop" stops the collection. "now" skips the gap, and "snapshot" also takes a snapshot.
-    None of them takes over another MongoDB's marker; see `foreign.check_mongodb`.
+    None of them takes over another MongoDB's marker; see `foreign.check_mongodb` and
+    `foreign.check_address`.
 
     An ordinary start doesn't check the oplog. The lane fails first, and the next start gets that
     error in `after` and applies this setting.

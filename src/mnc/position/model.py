@@ -136,8 +136,8 @@ class LaneProgress:
     """Whether the collection is known to have no documents at `position`. Only discovery knows
     that, for a collection whose creation it has seen."""
     found_at: ResumeToken | None = None
-    """When discovery found the collection, if it begins at an earlier position with a snapshot, or
-    found it again after a drop.
+    """When the collection was found or has moved, if it begins at an earlier position with a
+    snapshot, or when discovery found it again after a drop.
 
     The documents may have arrived in between, with a rename. So the snapshot waits until the lane
     has passed this time. Otherwise consumers would discard the documents at the rename's event, and
@@ -175,6 +175,9 @@ class Marker:
     """Identifies the checkpoint collection; None if unknown. The id changes when that collection is
     dropped and recreated, which distinguishes a lost checkpoint from a checkpoint that was deleted
     on purpose."""
+    servers: tuple[str, ...] = ()
+    """Digests of the servers in the MONGO_URI with which the position was last continued; empty if
+    unknown. See `mnc.position.foreign.check_address`."""
     generation: BucketGeneration | None = None
     hiding_digest: str | None = None
     """The `Policy.hiding_digest` of the writer; None if unknown. The checkpoint has a copy, but
@@ -205,6 +208,7 @@ class Marker:
             database=self.database,
             connector=self.connector,
             checkpoints_id=self.checkpoints_id,
+            servers=self.servers,
             generation=self.generation,
             hiding_digest=self.hiding_digest,
             is_paused=self.is_paused,
@@ -338,6 +342,8 @@ class Origin(NamedTuple):
     """When the stream was created, which distinguishes streams of the same name."""
     filters: str
     """A digest of the settings that decide which changes are published."""
+    servers: tuple[str, ...] = ()
+    """As in `Marker`, for a stream that has no marker."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

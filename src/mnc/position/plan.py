@@ -246,9 +246,9 @@ class ReportAdoption:
 class ReportMarkerElsewhere:
     """The collection starts as a new collection, although another stream has a marker for it.
 
-    The marker doesn't have this connector's name, comes from another MongoDB, or is behind a
-    checkpoint that an earlier start has left. Only an operator knows whether the collection has
-    moved, or another connector publishes it there.
+    The marker has another name and checkpoints that can't be found, comes from another MongoDB, or
+    is behind a checkpoint that an earlier start has left. Only an operator knows whether the
+    collection has moved, or another connector publishes it there.
     """
 
     stream: str

@@ -60,12 +60,21 @@ def test_the_stream_and_the_checkpoint_collection_can_change_together(
     _wait_for_the_change(deployment)
 
 
-def test_mnc_suggests_a_rewind_if_stream_checkpoint_and_cluster_names_all_change(paused):
-    """With all three names changed, mnc can't tell whether the old stream's marker is its own.
+def test_a_connector_that_gets_three_new_names_publishes_the_pending_change(paused):
+    """The old checkpoint collection shows that the marker's connector has stopped."""
+    paused.settings |= {"MONGO_RESUME_TOKENS_COLLECTION": "other_tokens", "RAFT_CLUSTER_NAME": "b"}
+    (adopted,) = paused.start_ready().log("position.adopted")
+    assert "`mnc pause users`" in adopted["remedy"].replace(f"{paused.database}.", "")
+    _wait_for_the_change(paused)
 
-    The marker could belong to another connector, so mnc starts from the current time and logs a
-    warning. The `mnc rewind` command in that warning publishes the change that was skipped.
+
+def test_mnc_suggests_a_rewind_if_all_names_change_and_the_checkpoints_are_dropped(paused):
+    """Nothing shows whether the old stream's marker belongs to a connector that still runs.
+
+    So mnc starts from the current time and logs a warning. The `mnc rewind` command in that warning
+    publishes the change that was skipped.
     """
+    paused.db.drop_collection("cs_resume_tokens")
     paused.settings |= {"MONGO_RESUME_TOKENS_COLLECTION": "other_tokens", "RAFT_CLUSTER_NAME": "b"}
     (warning,) = paused.start_ready().log("position.found_elsewhere")
     assert warning["stream"] == paused.stream

@@ -429,11 +429,11 @@ class Promises:
         )
 
     def _check_moves(self, name, skipped):
-        """Check that without snapshots, no change is missing between two streams.
+        """Check that no change is missing between two streams.
 
         The position in the previous stream comes from the checkpoint, or else from the marker.
         """
-        if self._takes_snapshots or self.has_harm or self.is_shared:
+        if self.has_harm or self.is_shared:
             return
         own = [self._streams[stream] for stream in _OWN]
         begun = [it.first_markers[name] for it in own if name in it.first_markers]

@@ -442,13 +442,8 @@ def test_a_warning_names_a_dropped_collection_that_moves_with_pending_changes(
     assert len(_warnings(repaired, "discovery.left_behind")) == 1
 
 
-def test_a_rewind_recovers_a_dropped_collection_that_starts_with_a_snapshot():
-    """`mnc rewind` publishes a dropped collection's changes that an initial snapshot skipped.
-
-    The collection is paused, written to and dropped, and then gets another stream, with snapshots
-    enabled. Listing it by name only takes an empty snapshot, so the warning must also suggest a
-    rewind.
-    """
+def test_listing_a_dropped_collection_publishes_its_changes_although_it_starts_with_a_snapshot():
+    """The collection is paused, written to and dropped, and then gets another stream."""
     after = replace(_SECTION, snapshots=True)
     steps = [
         _GLOBS,
@@ -461,12 +456,8 @@ def test_a_rewind_recovers_a_dropped_collection_that_starts_with_a_snapshot():
     steps += [Sleep(15), *_STOP, after, _SETTLE, *_STOP]
     steps += [replace(after, selection="names"), _SETTLE, Resume("users"), _SETTLE]
     outcome = run(steps)
-    assert not _inserts(outcome, after, _WAITING)
-    (warning,) = _warnings(outcome, "discovery.left_behind")
-    assert f"`mnc rewind NAME --to {warning['since']}`" in warning["remedy"]
-
-    to_the_pause = Rewind("users", 39)  # the sum of the sleeps since the pause
-    assert len(_inserts(run([*steps, to_the_pause, Sleep(9)]), after, _WAITING)) == 1
+    assert len(_inserts(outcome, after, _WAITING)) == 1
+    assert len(_warnings(outcome, "discovery.left_behind")) == 1
 
 
 def test_a_collection_that_is_dropped_after_its_move_causes_no_warning():

@@ -17,13 +17,14 @@ other records into its checkpoint, and then that checkpoint is *settled*. The se
 | nothing, because the collection is new | MongoDB's current time | nowhere |
 
 A collection inherits no position from elsewhere if it has one in this stream (unless it was
-forgotten here), or if it begins with a snapshot. If the inherited position has left the oplog, the
-collection begins now, and the gap is logged and counted. It inherits its pause in all of these
-cases. Snapshots and rewinds stay behind.
+forgotten here). If the inherited position has left the oplog, the collection begins now, and the
+gap is recorded as a loss. It inherits its pause in all of these cases. Snapshots and rewinds stay
+behind. A snapshot for MONGO_SNAPSHOT follows the pending changes, and never replaces them.
 
-A connector recognises its own records by its name, RAFT_CLUSTER_NAME. Another connector's pause is
-never inherited, and its marker is only logged. Its checkpoint supplies a position if this connector
-has none.
+A connector recognises its own records by its name, RAFT_CLUSTER_NAME. If it has none, a record with
+another name supplies the position, provided that its connector no longer publishes the collection
+(`records.IsRunning`): that is this connector with its former names. Such a record's pause is never
+inherited.
 
 What can't be inherited
 -----------------------

@@ -42,6 +42,7 @@ from mnc.position.questions import CheckpointsId, CurrentToken, EventLoss, Histo
 from mnc.position.release import ReleaseRecord
 from mnc.position.relocation.planner import plan_checkpoint, plan_relocation
 from mnc.position.relocation.records import (
+    IsRunning,
     OtherCheckpoint,
     OtherCheckpoints,
     OtherMarkers,
@@ -63,6 +64,7 @@ _RELEASE = ReleaseRecord(
     database=NAMESPACE.database, token=token(7), included=(".*",), excluded=(), kept=frozenset()
 )
 _GLOB = {"searched_in": NAMESPACE.database}
+_SNAPSHOT_AFTER_5 = replace(progress_at(with_snapshot(at(5))), found_at=NOW)
 _DAMAGED = OtherCheckpoint("old", "connector", token(5), CheckpointRefusedError("damaged"))
 
 
@@ -99,11 +101,11 @@ _NEW_OR_MOVED = {
     "a new collection begins with a snapshot": Row(
         Stored(),
         _creates(with_snapshot(Position(token=NOW))),
-        {CurrentToken(): NOW},
+        {Searches(): (), CurrentToken(): NOW},
         {"snapshot_setting": "initial"},
     ),
     "a moved collection continues from its other stream": Row(
-        Stored(), _creates(at(5)), _others(_in("old", at(5, epoch=7))) | _HAS_5
+        Stored(), _creates(at(5)), _others(_in("old", at(5, epoch=7))) | _HAS_5, _SAME_NAME
     ),
     "the highest token applies": Row(
         Stored(),
@@ -117,28 +119,43 @@ _NEW_OR_MOVED = {
         _others(_in("reports", at(7), connector="other"), _in("old", at(5))) | _HAS_5,
         _SAME_NAME,
     ),
-    "a snapshot takes the place of the inherited position, but not of the pause": Row(
+    "a snapshot waits for the pending changes, and keeps the pause": Row(
         Stored(),
-        _creates(with_snapshot(Position(token=NOW)), pause=Adoption(None, "old")),
-        {**_others(_in("old", at(5), paused_at=200)), CurrentToken(): NOW},
+        ([CreateCheckpoint(_SNAPSHOT_AFTER_5, Adoption(None, "old"))], PlanAgain()),
+        {**_others(_in("old", at(5), paused_at=200)), **_HAS_5, CurrentToken(): NOW},
         {"snapshot_setting": "initial", **_SAME_NAME},
     ),
+    "the checkpoint of a stopped connector supplies a position, but no pause": Row(
+        Stored(),
+        _creates(at(5)),
+        _others(_in("old", at(5), paused_at=200))
+        | {CurrentToken(): NOW, IsRunning("old"): False, **_HAS_5},
+    ),
+    "the checkpoint of a running connector supplies nothing": Row(
+        Stored(),
+        _creates(Position(token=NOW)),
+        _others(_in("old", at(5))) | {CurrentToken(): NOW, IsRunning("old"): True, Searches(): ()},
+    ),
     "a moved collection leaves its backfill behind": Row(
-        Stored(), _creates(at(5)), _others(_in("old", _COPYING)) | _HAS_5
+        Stored(), _creates(at(5)), _others(_in("old", _COPYING)) | _HAS_5, _SAME_NAME
     ),
     "its quiet interval never begins after its position": Row(
-        Stored(), _creates(at(5)), _others(_in("old", replace(_COPYING, quiet_since=None))) | _HAS_5
+        Stored(),
+        _creates(at(5)),
+        _others(_in("old", replace(_COPYING, quiet_since=None))) | _HAS_5,
+        _SAME_NAME,
     ),
     "a moved collection whose position is lost reports the gap": Row(
         Stored(),
         _creates(Position(token=NOW), ReportGap(token(5), NOW)),
         {**_others(_in("old", at(5))), **history(5, loss=LOST), CurrentToken(): NOW},
+        _SAME_NAME,
     ),
     "a damaged checkpoint stops the collection that would continue from it": Row(
-        Stored(), ([], CheckpointRefusedError), _others(_DAMAGED)
+        Stored(), ([], CheckpointRefusedError), _others(_DAMAGED), _SAME_NAME
     ),
     "a damaged checkpoint doesn't matter if another is later": Row(
-        Stored(), _creates(at(6)), _others(_DAMAGED, _in("later", at(6))) | _HAS_6
+        Stored(), _creates(at(6)), _others(_DAMAGED, _in("later", at(6))) | _HAS_6, _SAME_NAME
     ),
     "another database's marker isn't the first position": Row(
         Stored(stream_at(at(5), database="north")),
@@ -416,10 +433,29 @@ _OTHER_STREAMS = {
         {**_found(_LEFT_PAUSED), **history(5, event_loss=LOST)},
         _SAME_NAME,
     ),
-    "the marker of a connector with another name is only reported": Row(
+    "the marker of a connector that may be running is only reported": Row(
         _NEW,
         _settles(ReportMarkerElsewhere("old", _LEFT_PAUSED)),
-        _found(_LEFT_PAUSED),
+        _found(_LEFT_PAUSED) | {IsRunning("old", "dropped"): None},
+        {"connector": "other"},
+    ),
+    "the marker of a running connector is ignored": Row(
+        _NEW,
+        _settles(),
+        _found(_LEFT) | {IsRunning("old", "dropped"): True},
+        {"connector": "other"},
+    ),
+    "a stopped connector's marker supplies a position, even beside a running one's": Row(
+        _NEW,
+        ([_ADOPTS, _GO_BACK], ReadAgain()),
+        _found(_LEFT_PAUSED, live=replace(_LEFT, position=at(7)))
+        | {IsRunning("old", "dropped"): False, IsRunning("live", "dropped"): True, **history(5)},
+        {"connector": "other"},
+    ),
+    "a stopped connector's position that has left the oplog is a loss": Row(
+        _NEW,
+        _settles(ReportGap(token(5), token(8))),
+        _found(_LEFT) | {IsRunning("old", "dropped"): False, **history(5, loss=LOST)},
         {"connector": "other"},
     ),
     "only the latest marker elsewhere applies": Row(
@@ -474,7 +510,7 @@ _RELEASES = {
     "a snapshot leaves no gap after a release": Row(
         Stored(None, saved_at(with_snapshot(at(8)), stream_seq=0)),
         _settles(),
-        {OtherMarkers(): {}, _ALL_RELEASES: [_RELEASED]},
+        {OtherMarkers(): {}},
     ),
     "another connector's release isn't reported": Row(
         _NEW,

@@ -1,0 +1,127 @@
+"""A move publishes the pending changes, whereas a second connector gets no old ones."""
+
+import pytest
+import trio
+from pymongo.errors import OperationFailure
+from tests.fakes.checkpoint_collection import FakeCheckpointCollection
+from tests.fakes.source import FakeSource
+from tests.fakes.stream import FakeStream
+from tests.fakes.stream_view import StreamView
+from tests.fakes.values import ns
+from tests.fakes.virtual_time import virtual_time
+from tests.stage.single_instance import SingleInstance, watching
+
+_NAME = {"raft_cluster_name": "shop"}
+_NAME_AND_CHECKPOINTS = {**_NAME, "mongo_resume_tokens_collection": "shop_tokens"}
+
+
+class _Site:
+    """One MongoDB with two checkpoint collections, and one NATS account with two streams."""
+
+    def __init__(self, watched):
+        self.source, self._watched = FakeSource(), watched
+        self.source.tick(seconds=600)
+        names = ("cs_resume_tokens", "shop_tokens")
+        self.checkpoints = {name: FakeCheckpointCollection(self.source) for name in names}
+        for collection in self.checkpoints.values():
+            collection.neighbours = self.checkpoints
+        self._streams = {name: FakeStream(name=name) for name in ("cs", "shop")}
+        self.source.write("orders")
+
+    def running(self, stream, watched=None, **settings):
+        settings = watching(watched or self._watched, nats_stream_name=stream, **settings)
+        view = StreamView(
+            self._streams[stream], settings.subjects_of(stream), account=self._streams
+        )
+        checkpoints = self.checkpoints[settings.mongo_resume_tokens_collection]
+        return SingleInstance(settings, checkpoints=checkpoints, streams={stream: view}).running()
+
+    async def wait(self, seconds):
+        for _ in range(seconds):
+            await trio.sleep(1)
+            self.source.tick(seconds=1)
+
+    async def write(self, operation):
+        self.source.write("orders", operation=operation)
+        await self.wait(2)
+
+    async def pause(self):
+        await self.wait(5)
+        await self.checkpoints["cs_resume_tokens"].requests().pause(ns("orders"))
+        await self.wait(40)
+
+    @property
+    def published(self):
+        return [event.operation for event in self._streams["shop"].events]
+
+
+@pytest.mark.parametrize("watched", ["orders", "*"])
+@pytest.mark.parametrize("snapshot", ["never", "when_needed"])
+@pytest.mark.parametrize(
+    "names",
+    [{}, _NAME, {"mongo_resume_tokens_collection": "shop_tokens"}, _NAME_AND_CHECKPOINTS],
+    ids=["stream", "and name", "and checkpoints", "all three"],
+)
+@virtual_time
+async def test_a_move_publishes_the_pending_changes_before_its_snapshot(names, snapshot, watched):
+    """A handler that skips snapshots, such as a mailer, would otherwise never see them."""
+    site = _Site(watched)
+    async with site.running("cs"):
+        await site.wait(5)
+        await site.write("insert")
+        await site.wait(15)  # until discovery has saved its position
+    await site.write("update")
+    async with site.running("shop", mongo_snapshot=snapshot, **names):
+        await site.wait(20)
+    reads = [] if snapshot == "never" else ["snapshotBegin", "read", "snapshotEnd"]
+    assert site.published == ["update", *reads]
+
+
+@pytest.mark.parametrize("watched", ["orders", "*"])
+@pytest.mark.parametrize("names", [_NAME, _NAME_AND_CHECKPOINTS], ids=["shared", "own"])
+@virtual_time
+async def test_a_second_connector_beside_a_paused_one_gets_no_old_events(names, watched):
+    site = _Site(watched)
+    async with site.running("cs"):
+        await site.pause()
+        await site.write("update")
+        await site.wait(30)
+        async with site.running("shop", **names):
+            await site.wait(1)
+            await site.write("insert")
+            await site.wait(20)
+    assert site.published == ["insert"]
+
+
+@pytest.mark.parametrize("is_running", [True, False])
+@virtual_time
+async def test_a_connector_that_may_only_read_the_other_checkpoints_waits_for_a_heartbeat(
+    is_running, monkeypatch
+):
+    site, write = _Site("orders"), FakeCheckpointCollection.update_one
+
+    def deny_challenge(self, query, *args, **kwargs):
+        if query["_id"].get("name") == "":
+            raise OperationFailure("not authorized", code=13)
+        return write(self, query, *args, **kwargs)
+
+    monkeypatch.setattr(FakeCheckpointCollection, "update_one", deny_challenge)
+    async with site.running("cs") as first:
+        await site.pause()
+        if not is_running:
+            first.stop()
+        await site.write("update")
+        async with site.running("shop", **_NAME_AND_CHECKPOINTS):
+            await site.wait(60)
+    assert site.published == ([] if is_running else ["update"])
+
+
+@virtual_time
+async def test_a_collection_that_a_running_connector_has_given_up_continues_in_another():
+    site = _Site("orders")
+    async with site.running("cs"):
+        await site.wait(5)
+    await site.write("update")
+    async with site.running("cs", "users"), site.running("shop", **_NAME_AND_CHECKPOINTS):
+        await site.wait(20)
+    assert site.published == ["update"]
