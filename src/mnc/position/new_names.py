@@ -12,9 +12,8 @@ remembers which of the latest names were still new.
 
 from mnc.model import NO_MESSAGE
 from mnc.position.inputs import Policy, Stored
-from mnc.position.model import Marker, Position, SavedCheckpoint
-from mnc.position.questions import Ask
-from mnc.position.relocation.records import OtherCheckpoint, OtherCheckpoints, OtherMarkers, is_own
+from mnc.position.model import Position, SavedCheckpoint
+from mnc.position.questions import Ask, WasPublishedElsewhere
 
 
 def is_new_name(
@@ -33,9 +32,4 @@ def is_new_name(
         return checkpoint.is_new_name and not has_later_events
     if stored.release is not None and policy.namespace in stored.release.recent:
         return policy.namespace in stored.release.new_names
-    if in_stream is not None:
-        return False
-    # Consumers take their copies along when they move to another stream.
-    saved = [it for it in ask(OtherCheckpoints()) if not it.is_provisional]
-    elsewhere: list[OtherCheckpoint | Marker] = [*saved, *ask(OtherMarkers()).values()]
-    return all(it.is_new_name for it in elsewhere if is_own(it, policy.connector))
+    return in_stream is None and not ask(WasPublishedElsewhere())

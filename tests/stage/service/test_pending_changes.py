@@ -77,6 +77,23 @@ async def test_a_move_publishes_the_pending_changes_before_its_snapshot(names, s
     assert site.published == ["update", *reads]
 
 
+@pytest.mark.parametrize("was_published", [True, False])
+@virtual_time
+async def test_a_moved_name_keeps_its_snapshot_if_consumers_may_have_a_copy(was_published):
+    site = _Site("*")
+    async with site.running("cs"):
+        await site.wait(5)
+        if was_published:
+            await site.write("insert")
+        await site.wait(15)
+    async with site.running("shop"):
+        await site.wait(5)
+        site.source.write("tmp.agg_out.1")
+        site.source.rename("tmp.agg_out.1", "orders")
+        await site.wait(10)
+    assert ("snapshotEnd" in site.published) == was_published
+
+
 @pytest.mark.parametrize("watched", ["orders", "*"])
 @pytest.mark.parametrize("names", [_NAME, _NAME_AND_CHECKPOINTS], ids=["shared", "own"])
 @virtual_time

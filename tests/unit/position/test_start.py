@@ -72,9 +72,9 @@ from mnc.position.questions import (
     RandomId,
     StreamHasRemoved,
     StreamReachesBack,
+    WasPublishedElsewhere,
 )
 from mnc.position.release import ReleaseRecord
-from mnc.position.relocation.records import OtherCheckpoints, OtherMarkers
 from mnc.position.requests import Requests, RewindRequest, SnapshotRequest
 from mnc.position.start import plan_start
 
@@ -258,7 +258,7 @@ _RELEASES = {
             None, saved_at(at(8), first=8, stream_seq=0, found_after=token(7)), release=_RELEASE
         ),
         _marks(at(8), ConfirmNotReleased(token(7)), fence=0, is_first=True, is_new_name=True),
-        {OtherCheckpoints(): [], OtherMarkers(): {}},
+        {WasPublishedElsewhere(): False},
         policy=_GLOB,
     ),
     "a recreated collection ignores the released marker": Row(
