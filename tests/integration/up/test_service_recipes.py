@@ -75,6 +75,24 @@ def test_a_drop_is_not_set_aside(store):
     assert store.failed.find_one() is None
 
 
+def test_a_sweep_removes_a_record_whose_retry_came_after_the_snapshots_begin(store):
+    """The order's delete was lost, and its last upsert was failing when the snapshot began."""
+    service = _service(statuses=store.statuses, mirror=store.mirror)
+    retried, begin, read, end, later = (
+        make_change("insert", {"_id": "deleted"}),
+        make_change("snapshotBegin"),
+        make_change("read", {"_id": "read"}),
+        make_change("snapshotEnd"),
+        make_change("insert", {"_id": "later"}),
+    )
+    store.statuses.insert_one({"_id": "of a lost stream", "sequence": end.sequence + 100})
+    for change in (begin, read, retried, later, end, end):
+        service.remember(change)
+        service.mirror_order(change)
+    assert store.statuses.distinct("_id") == ["later", "read"]
+    assert store.mirror.distinct("_id", {"order": {"$ne": None}}) == ["later", "read"]
+
+
 def test_a_service_mails_once_retries_what_failed_and_is_backfilled(tmp_path, monkeypatch, caplog):
     """Some orders lack their status or their address, and one status is an array.
 
