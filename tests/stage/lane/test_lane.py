@@ -42,7 +42,7 @@ def _advance(route, to):
 
 
 async def _run_with_rounds(lane):
-    idle_lanes = IdleLanes(store=lane.keeper.store, running=lane.running)
+    idle_lanes = IdleLanes(store=lane.keeper.store, running=lane.running, overlap_s=0)
     async with run_and_cancelling(idle_lanes.run):
         await lane.run()
 
