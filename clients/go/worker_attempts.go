@@ -73,27 +73,37 @@ func (a *attempts) run(c *call) (err error) {
 }
 
 // passBarrier says whether this partition is to handle the event now.
-func (a *attempts) passBarrier(c *call) (hasTurn bool, err error) {
-	e, seq := c.batch[0], c.batch[0].seq
-	isHeld := func() bool { return e.isHeld && a.window.mode == windowComplete }
+func (a *attempts) passBarrier(c *call) (_ bool, err error) {
+	e, own := c.batch[0], noTurn
+	if a.number > 0 && needsNote(a.window, e) {
+		if _, err := a.note(boundaryNote, e.stamp()); err != nil {
+			return false, err
+		}
+	}
 	a.unlocked(func() {
 		err = a.group.retry(a.running, func(ctx context.Context, api *api) (err error) {
-			hasTurn, err = a.group.awaitTurn(ctx, api, a.number, seq, func() bool {
-				a.mu.Lock()
-				defer a.mu.Unlock()
-				return isHeld()
-			})
+			own, err = a.awaitTurn(ctx, api, e)
 			return err
 		})
 	})
-	if !hasTurn || !isHeld() {
+	if own == noTurn || !a.isHeldAtBarrier(e) {
 		return false, err
 	}
 	c.isAtBarrier, c.beganAt = false, time.Now()
-	if a.number > 0 {
+	if own == turnToAcknowledge {
 		e.state = entryDone
 	}
-	return a.number == 0, nil
+	return own == turnToHandle, nil
+}
+
+// noteBoundary writes in the background.
+func (a *attempts) noteBoundary(begin *entry) {
+	a.calls.Go(func() {
+		a.mu.Lock()
+		defer a.mu.Unlock()
+		_, err := a.note(boundaryNote, begin.stamp())
+		a.guard(err)
+	})
 }
 
 // prepare returns a change that no call has had.
@@ -342,7 +352,7 @@ func (a *attempts) findSuspects(state *consumerState) {
 func (a *attempts) trySuspect(c *call, changes []Change) (failed *failure, err error) {
 	e, isPermitted := c.batch[0], true
 	if e.suspicion == suspect {
-		if isPermitted, err = a.noteSuspect(toSuspectNote(e)); err != nil {
+		if isPermitted, err = a.note(suspectNote, e.stamp()); err != nil {
 			return nil, err
 		}
 	}
@@ -362,22 +372,22 @@ func (a *attempts) trySuspect(c *call, changes []Change) (failed *failure, err e
 	} else {
 		failed = a.try(c, changes)
 	}
-	_, err = a.noteSuspect("")
+	_, err = a.note(suspectNote, "")
 	if !e.isRunning() { // otherwise the lease was suspended
 		e.suspicion = unsuspected
 	}
 	return failed, err
 }
 
-// noteSuspect returns false if the user may not leave notes. A shutdown doesn't wait for an outage.
-func (a *attempts) noteSuspect(text string) (isPermitted bool, err error) {
+// note returns false if the user may not leave notes. A shutdown doesn't wait for an outage.
+func (a *attempts) note(name, text string) (isPermitted bool, err error) {
 	ctx, cancel := context.WithCancel(a.lasting)
 	defer cancel()
 	release := context.AfterFunc(a.running, func() { time.AfterFunc(slowCall, cancel) })
 	defer release()
 	a.unlocked(func() {
 		err = a.group.retry(ctx, func(ctx context.Context, api *api) (err error) {
-			isPermitted, err = a.group.consumers[a.number].note(ctx, api, suspectNote, func(*consumerState) string { return text })
+			isPermitted, err = a.group.consumers[a.number].note(ctx, api, name, func(*consumerState) string { return text })
 			return err
 		})
 	})

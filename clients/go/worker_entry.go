@@ -4,6 +4,7 @@ package mnc
 
 import (
 	"cmp"
+	"fmt"
 	"time"
 )
 
@@ -15,6 +16,8 @@ const (
 	entryFailed // until the replica has decided what follows
 	entryDone
 )
+
+const beginBoundary, endBoundary = "snapshotBegin", "snapshotEnd"
 
 type role string
 
@@ -38,6 +41,7 @@ type entry struct {
 	change            Change
 	collection        string // empty unless the worker has selected it
 	key               string // changes with the same key stay in order; a barrier, such as a drop, has none
+	boundary          string // snapshotBegin or snapshotEnd, if the window lets other changes pass each other
 	orderKey          string // a second key, from OrderBy or the header Mnc-Key; empty if there is none
 	receivedAt        time.Time
 	earlierDeliveries int  // how often the message had been delivered when it entered the window
@@ -70,6 +74,9 @@ func (e *entry) addTo(keys map[string]bool) {
 		keys[e.orderKey] = true
 	}
 }
+
+// stamp names the message in a note, also if a restored stream reuses sequence numbers.
+func (e *entry) stamp() string { return fmt.Sprint(e.seq, e.stored().UnixNano()) }
 
 // attempts says how often the change may have been tried. A crash may have been another change's.
 func (e *entry) attempts() int { return e.failures + e.crashes }

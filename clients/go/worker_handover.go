@@ -105,8 +105,6 @@ func toHandoverNote(entries []*entry, metadata map[string]string, acknowledgedSe
 	return strings.Join(append(spans, counts...), " ")
 }
 
-func toSuspectNote(e *entry) string { return fmt.Sprint(e.seq, e.stored().UnixNano()) }
-
 // markSuspects examines a window that has just become complete, and returns the number of suspects.
 func markSuspects(w *window, metadata map[string]string, maxAttempts, changesAtOnce int) (count int) {
 	if maxAttempts == 0 {
@@ -114,7 +112,7 @@ func markSuspects(w *window, metadata map[string]string, maxAttempts, changesAtO
 	}
 	waiting := filtered(w.entries, (*entry).isWaiting)
 	for _, e := range waiting {
-		if toSuspectNote(e) == metadata[suspectNote] {
+		if e.stamp() == metadata[suspectNote] {
 			e.suspicion = culprit
 			return 0
 		}

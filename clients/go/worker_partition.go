@@ -285,7 +285,7 @@ func (p *partition) receive(e *entry) {
 	if !p.standbys.isPulling {
 		p.pullAlarm.ring()
 	}
-	if e.state == entryDone {
+	if e.state == entryDone || e.boundary != "" { // a begin may supersede an end
 		p.ackAlarm.ring()
 	}
 }
@@ -430,6 +430,11 @@ func (p *partition) acknowledge(ctx context.Context, s *sender) error {
 	}
 	s.api.endOutage()
 	p.window.remove(entries...)
+	for _, e := range entries {
+		if needsNote(p.window, e) {
+			p.attempts.noteBoundary(e)
+		}
+	}
 	p.pullAlarm.ring()
 	p.scheduleAlarm.ring()
 	return nil

@@ -161,6 +161,9 @@ func (r *workerCore) receive(argument []byte) {
 	e := &entry{message: &message{metadata: metadata}, receivedAt: r.now, maxBatch: 1}
 	r.unpack(argument, &e.seq, &metadata.Sequence.Consumer, &metadata.NumDelivered, &e.key, &pin)
 	e.key, e.orderKey, _ = strings.Cut(e.key, "/")
+	if e.change.Operation = map[string]string{"<": beginBoundary, ">": endBoundary}[e.key]; e.change.Operation != "" {
+		e.key = ""
+	}
 	e.reply, e.earlierDeliveries = &nats.Msg{Header: nats.Header{"Nats-Pin-Id": {pin}}}, e.deliveries()-1
 	if e.key != "" {
 		e.maxBatch = r.BatchSize

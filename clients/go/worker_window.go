@@ -11,6 +11,12 @@
 //  4. Once a delivery has gone elsewhere, the window drains: its running handlers finish, and the
 //     other messages go back to JetStream.
 //
+// A barrier, such as a drop, waits for all earlier changes, and all later ones wait for it. A
+// snapshot's boundaries are each half of a barrier, so that a failing document holds up only itself.
+// The begin passes what has failed, and later changes pass the end. An end that still waits for a
+// failing change when its collection's next snapshot begins is superseded, and gets no call: a copy
+// would remove the documents that the next snapshot hasn't reached yet.
+//
 // A replica has a claim for as long as it can prove that no other window has been complete since its
 // own. No other replica can be running a handler then, so two shortcuts are safe. The replica recalls
 // the deliveries that it has missed, which would otherwise take AckWait to come again. And if a slow
@@ -20,6 +26,7 @@ package mnc
 
 import (
 	"slices"
+	"strconv"
 	"time"
 )
 
@@ -140,6 +147,11 @@ func (w *window) receive(e *entry) {
 	}
 	w.entries, w.bySeq[e.seq], e.isHeld = append(w.entries, e), e, true
 	w.sizeBytes += len(e.Data())
+	if operation := e.change.Operation; e.key == "" && w.isKeyed && (operation == beginBoundary || operation == endBoundary) {
+		if e.boundary = operation; operation == endBoundary {
+			e.key = strconv.FormatInt(e.seq, 10) // no other change has this key, so all may pass
+		}
+	}
 }
 
 // leaseOf dates a delivery by the consumer's state: it may be late, and doesn't name its pull.
@@ -370,7 +382,11 @@ func (w *window) failedHeads() (heads []*entry) {
 		}
 		if e.role() != roleNew {
 			w.lastFailedSeq = e.seq
-			if isNext := mayPass && !e.isAmong(seen) && (e.key != "" || index == 0); isNext && e.isWaiting() {
+			isNext := mayPass && !e.isAmong(seen)
+			if e.key == "" || e.boundary != "" {
+				isNext = index == 0 || w.mayPassFailures(e)
+			}
+			if isNext && e.isWaiting() {
 				heads = append(heads, e)
 			}
 		}
@@ -415,10 +431,12 @@ func (w *window) nextBatch(now time.Time, f *front, fromSeq int64, roles ...role
 	for _, e := range w.entries[f.length:] {
 		isDue := e.isWaiting() && !e.retryAt.After(now)
 		switch isReady := isDue && e.seq >= fromSeq && slices.Contains(roles, e.role()); {
-		case e.key == "" && isReady && e == w.entries[0]:
+		case (e.key == "" || e.boundary != "") && isReady && batch == nil && (e == w.entries[0] || w.mayPassFailures(e)):
 			return []*entry{e}
 		case e.key == "":
 			return batch
+		case e.boundary != "":
+			e.addTo(blocked)
 		case isReady && !e.isAmong(f.keys) && !e.isAmong(blocked) && len(batch) < e.batchLimit():
 			if batch, limit = append(batch, e), min(limit, e.batchLimit()); len(batch) >= limit {
 				return batch
@@ -432,11 +450,48 @@ func (w *window) nextBatch(now time.Time, f *front, fromSeq int64, roles ...role
 	return batch
 }
 
+// mayPassFailures says whether this is a snapshot's begin, and all before it waits for a failure.
+func (w *window) mayPassFailures(begin *entry) bool {
+	if begin.boundary != beginBoundary {
+		return false
+	}
+	heldUp := map[string]bool{}
+	for _, e := range w.entries[:slices.Index(w.entries, begin)] {
+		isEnd := e.boundary == endBoundary
+		isHeldUp := e.failures > 0 || e.isAmong(heldUp) || (isEnd && len(heldUp) > 0)
+		if e.key == "" || !isHeldUp || (isEnd && e.collection == begin.collection) {
+			return false
+		}
+		e.addTo(heldUp)
+	}
+	return true
+}
+
+// laterBegins returns the begins that can supersede a snapshot's end.
+func (w *window) laterBegins(end *entry) []*entry {
+	return filtered(w.entries, func(e *entry) bool {
+		return e.boundary == beginBoundary && e.collection == end.collection && e.seq > end.seq
+	})
+}
+
+func (w *window) skipSupersededEnds() {
+	isHeldUp := false
+	for _, e := range w.entries {
+		if isHeldUp && e.boundary == endBoundary && len(w.laterBegins(e)) > 0 {
+			e.state = entryDone
+		}
+		isHeldUp = isHeldUp || (e.failures > 0 && e.state != entryDone)
+	}
+}
+
 // nextAcknowledgements returns the handled changes to acknowledge at once, each document's in their order.
 func (w *window) nextAcknowledgements(now time.Time) []*entry {
 	// While the messages are counted, an acknowledgement in flight would falsify the count.
 	if w.mode == windowCollecting || w.mode == windowReclaiming || !w.isLeased(now) {
 		return nil
+	}
+	if w.mayHaveFailures() && w.mode == windowComplete {
+		w.skipSupersededEnds()
 	}
 	end := len(w.entries)
 	for end > 0 && w.entries[end-1].state != entryDone {

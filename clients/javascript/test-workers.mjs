@@ -9,6 +9,7 @@ import { Report } from "./src/worker/report.mjs";
 import { Scheduler } from "./src/worker/scheduler.mjs";
 import { Window } from "./src/worker/window.mjs";
 
+const BOUNDARIES = { "<": "snapshotBegin", ">": "snapshotEnd" };
 const toMs = (seconds) => seconds * 1000;
 const toSeqs = (entries) => entries.map((it) => it.seq);
 
@@ -41,7 +42,9 @@ class Core {
       headers: new Map(pin ? [["Nats-Pin-Id", pin]] : []),
       data: new Uint8Array(1),
     });
-    const entry = new Entry(message, { key }, "users", this.nowMs, this.settings.batch_size);
+    const operation = BOUNDARIES[key];
+    const change = operation ? { operation } : { key };
+    const entry = new Entry(message, change, "users", this.nowMs, this.settings.batch_size);
     this.window.receive(Object.assign(entry, { orderKey }));
   }
 

@@ -24,6 +24,7 @@ from mnc_client.worker.window import Reading, Window
 Json = Mapping[str, Any]
 
 _CHANGE = make_change("insert", {"_id": 1})
+_BOUNDARIES = {"<": make_change("snapshotBegin"), ">": make_change("snapshotEnd")}
 
 
 class Settings(NamedTuple):
@@ -70,8 +71,9 @@ class Core:
             headers={"Nats-Pin-Id": pin} if pin else {},
             data=b"x",
         )
+        change, key = (_BOUNDARIES[key], "") if key in _BOUNDARIES else (_CHANGE, key)
         size = self._settings.batch_size if key else 1
-        entry = Entry(Delivery.of(message), _CHANGE, "users", key, self._now_s, count - 1, size)
+        entry = Entry(Delivery.of(message), change, "users", key, self._now_s, count - 1, size)
         entry.order_key = order_key
         self.window.receive(entry)
 

@@ -160,6 +160,14 @@ def _changing_order_keys(world: World) -> None:
     world.fail_if(lambda it: it.began_at_s < 4)
 
 
+def _snapshots_behind_a_bad_change(world: World) -> None:
+    """The first end is superseded, the second begin fails once, and so does the second end."""
+    world.publish(["a", "b", "a", "<", "a", "b", ">", "c", "<", "b", ">", "d", "", "e"])
+    world.fail_if(
+        lambda it: it.began_at_s < 6 if 1 in it.seqs else it.seqs in ([9], [11]) and it.number == 1
+    )
+
+
 def _random_faults(world: World) -> None:
     world.run_with_faults(25)
 
@@ -185,5 +193,8 @@ _SCENARIOS: Final[Sequence[tuple[Callable[[World], None], Settings, int]]] = (
     (_slow_call_at_a_leader_change, _CONCURRENT, 2),
     (_changing_order_keys, _CONCURRENT, 1),
     (_changing_order_keys, _BATCHES, 1),
+    (_snapshots_behind_a_bad_change, _CONCURRENT._replace(window=12), 1),
+    (_snapshots_behind_a_bad_change, _BATCHES, 1),
+    (_snapshots_behind_a_bad_change, _BATCHES._replace(concurrency=1), 1),
     (_random_faults, _BATCHES._replace(ack_wait_s=10), 2),
 )

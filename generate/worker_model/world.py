@@ -16,6 +16,8 @@ _TICK_S: Final = 1 / 32
 WITH_ORDER_KEYS: Final = [it + key for it in "abcdef" * 3 for key in ("", "/X", "/Y", "/Z")]
 """Documents whose order keys change, or are missing."""
 
+WITH_SNAPSHOTS: Final = [*"abcdef" * 4, *"<>" * 2]
+
 
 class World:
     """A replica that ends is replaced. Raises GeneratorError if a call breaks the order."""
@@ -40,7 +42,11 @@ class World:
         return self.attempts[-1].replica
 
     def publish(self, keys: Iterable[object]) -> None:
-        """Add a change for each key. An empty key is a barrier, and `a/X` has the order key X."""
+        """Add a change for each key.
+
+        An empty key is a barrier, `<` and `>` are a snapshot's boundaries, and `a/X` has the order
+        key X.
+        """
         self.consumer.keys += map(str, keys)
 
     def fail_if(self, condition: Callable[[Attempt], bool]) -> None:
@@ -124,8 +130,15 @@ class World:
             key = keys[seq - 1] if self.settings.concurrency > 1 else ""
             if seq not in seqs:
                 passed.update(key.split("/"))
-            elif seq not in pending or passed & {*key.split("/"), ""} or (passed and not key):
+            elif seq not in pending or not _may_pass(key, passed):
                 raise GeneratorError(f"message {seq} is out of order at {self.now_s} s")
         self.attempts.append(attempt)
         if attempt.outcome != "given up":
             self.handler(attempt)
+
+
+def _may_pass(key: str, earlier: set[str]) -> bool:
+    """Return whether a change may start while changes with the `earlier` keys are unhandled."""
+    if key in {"", ">"}:
+        return not earlier
+    return earlier.isdisjoint({"", "<", *(">" if key == "<" else key.split("/"))})

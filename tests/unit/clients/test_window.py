@@ -8,7 +8,7 @@ from unittest.mock import patch
 import pytest
 from generate.worker_model.core import Settings
 from generate.worker_model.scripts import SCRIPTS, ScriptedReplica
-from generate.worker_model.world import WITH_ORDER_KEYS, World
+from generate.worker_model.world import WITH_ORDER_KEYS, WITH_SNAPSHOTS, World
 from mnc_client.worker.entry import Entry
 from tests.support.soak import seeds
 
@@ -37,6 +37,52 @@ def test_documents_and_order_keys_both_stay_in_order_despite_random_faults(batch
     world.run_with_faults(100, WITH_ORDER_KEYS)
     world.finish(within_s=60)
     assert {*world.seqs("handled")} == {*range(1, len(world.consumer.keys) + 1)}
+
+
+@pytest.mark.parametrize("seed", seeds(4, soak=300))
+@pytest.mark.parametrize("batch_size", [1, 4])
+def test_snapshot_boundaries_keep_their_order_despite_random_faults(batch_size, seed):
+    """Only an end with a later begin may go without a call."""
+    world = World(Settings(12, 3, batch_size, ack_wait_s=10), replicas=3, seed=seed)
+    world.run_with_faults(100, WITH_SNAPSHOTS)
+    world.finish(within_s=60)
+    keys, handled = world.consumer.keys, {*world.seqs("handled")}
+    for seq, key in enumerate(keys, 1):
+        assert seq in handled or (key == ">" and "<" in keys[seq:])
+
+
+@pytest.mark.parametrize("batch_size", [1, 4])
+def test_a_failing_document_holds_up_only_itself_through_several_snapshots(batch_size):
+    """The last end comes after the repair. The first would sweep during the second snapshot."""
+    world = World(_CONCURRENT._replace(batch_size=batch_size))
+    world.publish("ab<ab>c<ab>d")
+    world.fail_if(lambda it: 1 in it.seqs)
+    world.run(30)
+    assert [*world.consumer.pending] == [1, 4, 9, 11]
+    world.fail_if(lambda _: False)
+    world.finish()
+    assert world.seqs("handled")[-4:] == [1, 4, 9, 11]
+    assert 6 not in world.seqs("handled")
+
+
+def test_snapshot_boundaries_wait_for_running_calls_and_all_come_if_nothing_fails():
+    def handler(attempt):
+        attempt.takes_s = 2 if attempt.seqs == [1] else 0.0625
+
+    world = World(_CONCURRENT)
+    world.handler = handler
+    world.publish("a<><>")
+    world.finish()
+    assert world.seqs("handled") == [1, 2, 3, 4, 5]
+    assert world.attempts[1].began_at_s > 2
+
+
+def test_a_snapshot_begin_does_not_pass_a_drop_that_waits_for_a_failing_document():
+    world = World(_CONCURRENT)
+    world.publish(["a", "b", "", "<", "c"])
+    world.fail_if(lambda it: 1 in it.seqs)
+    world.run(30)
+    assert world.seqs("handled") == [2]
 
 
 @pytest.mark.parametrize("first_keys", [[], ["busy"] * 500], ids=["distinct", "a busy document"])

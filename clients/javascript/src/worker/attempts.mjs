@@ -4,10 +4,10 @@ import { setTimeout as sleep } from "node:timers/promises";
 import { asOutboxMessage, decode, noDocument } from "../decoding.mjs";
 import { toMs } from "../delivery.mjs";
 import { warn, workLost } from "../errors.mjs";
-import { passBarrier } from "./barrier.mjs";
+import { BOUNDARY_NOTE, needsNote, passBarrier } from "./barrier.mjs";
 import { toFailure } from "./causes.mjs";
 import { copyMessage } from "./copies.mjs";
-import { SUSPECT_NOTE, markSuspects, toSuspectNote } from "./handover.mjs";
+import { SUSPECT_NOTE, markSuspects } from "./handover.mjs";
 import { readSkips } from "./skips.mjs";
 import { Standbys } from "./standbys.mjs";
 import { now, unless } from "./waiting.mjs";
@@ -94,14 +94,19 @@ export class Attempts {
    * @param {Call} call
    */
   async #passBarrier(call) {
-    const [group, number, entry] = [this.#group, this.#number, call.batch[0]];
-    const isHeld = () => this.#window.holds(entry) && this.#window.mode === "complete";
-    const isDue = await group.retry((api) => passBarrier(api, group, number, entry.seq, isHeld));
-    if (!isDue) return false;
+    const [group, number, window, [entry]] = [this.#group, this.#number, this.#window, call.batch];
+    if (number && needsNote(window, entry)) await this.noteBoundary(entry);
+    const turn = await group.retry((api) => passBarrier(api, group, number, window, entry));
+    if (!turn) return false;
     call.isAtBarrier = false;
     call.beganAtMs = now();
-    if (number) entry.state = "done";
-    return !number;
+    if (turn === "acknowledge") entry.state = "done";
+    return turn === "handle";
+  }
+
+  /** @param {Entry} begin */
+  noteBoundary(begin) {
+    return this.#note(BOUNDARY_NOTE, begin.stamp);
   }
 
   /**
@@ -384,7 +389,7 @@ export class Attempts {
   async #trySuspect(call, changes) {
     const { name, maxAttempts, onGiveUp } = this.#options;
     const [entry] = call.batch;
-    if (entry.suspicion === "suspect" && !(await this.#note(toSuspectNote(entry)))) {
+    if (entry.suspicion === "suspect" && !(await this.#note(SUSPECT_NOTE, entry.stamp))) {
       // Without the permission for notes, only the deliveries of a lone change are evidence.
       for (const each of this.#window.list()) each.suspicion = "";
       const isOver = entry.attempts >= maxAttempts && !this.#window.isPinned;
@@ -400,7 +405,7 @@ export class Attempts {
     } else {
       failure = await this.#try(call, changes);
     }
-    await this.#note("");
+    await this.#note(SUSPECT_NOTE, "");
     if (entry.state !== "running") entry.suspicion = ""; // otherwise the lease was suspended
     return failure;
   }
@@ -408,11 +413,12 @@ export class Attempts {
   /**
    * Return false if the user may not leave notes. A shutdown doesn't wait for an outage.
    *
+   * @param {string} name
    * @param {string} text
    */
-  async #note(text) {
+  async #note(name, text) {
     const consumer = this.#group.consumers[this.#number];
-    const write = (/** @type {Api} */ api) => consumer.note(api, SUSPECT_NOTE, () => text);
+    const write = (/** @type {Api} */ api) => consumer.note(api, name, () => text);
     do {
       const deadline = AbortSignal.timeout(SLOW_MS);
       const isAllowed = await unless(deadline, this.#group.retry(write, deadline));

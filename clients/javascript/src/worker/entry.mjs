@@ -12,6 +12,8 @@
 
 /** An unacknowledged message that this replica holds. */
 export class Entry {
+  /** `snapshotBegin` or `snapshotEnd`, if the window lets other changes pass each other. */
+  boundary = "";
   /** A second key, from `orderBy` or the header `Mnc-Key`; empty if there is none. */
   orderKey = "";
   /**
@@ -87,6 +89,11 @@ export class Entry {
   addTo(keys) {
     keys.add(this.key);
     if (this.orderKey) keys.add(this.orderKey);
+  }
+
+  /** Names the message in a note, also if a restored stream reuses sequence numbers. */
+  get stamp() {
+    return `${this.seq} ${this.message.timestampNanos}`;
   }
 
   /** How often the consumer has delivered the message, including the latest time. */

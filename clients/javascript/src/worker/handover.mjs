@@ -91,9 +91,6 @@ export function toNote(entries, metadata, acknowledgedSeq, nowMs) {
   return [...spans.slice(0, MAX_RANGES), ...counts.slice(0, MAX_FAILURES)].join(" ");
 }
 
-/** @param {Entry} entry */
-export const toSuspectNote = ({ seq, message }) => `${seq} ${message.timestampNanos}`;
-
 /**
  * Examine a window that has just become complete, and return the number of suspects.
  *
@@ -105,7 +102,7 @@ export const toSuspectNote = ({ seq, message }) => `${seq} ${message.timestampNa
 export function markSuspects(window, metadata, maxAttempts, changesAtOnce) {
   if (!maxAttempts) return 0;
   const waiting = window.list().filter((it) => it.state === "waiting");
-  const culprit = waiting.find((it) => toSuspectNote(it) === metadata[SUSPECT_NOTE]);
+  const culprit = waiting.find((it) => it.stamp === metadata[SUSPECT_NOTE]);
   if (culprit) {
     culprit.suspicion = "culprit";
     return 0;

@@ -11,6 +11,7 @@ import { NO_CONSUMER, UnavailableError, hasCode, warn, workLost } from "../error
 import { covers } from "../names.mjs";
 import { PULL_WAIT_MS, PullInbox, statusListeners } from "../session.mjs";
 import { Attempts } from "./attempts.mjs";
+import { needsNote } from "./barrier.mjs";
 import { PRIORITY_GROUP } from "./consumer.mjs";
 import { Entry, inStreamOrder } from "./entry.mjs";
 import { HANDOVER_NOTE, inherit, toNote } from "./handover.mjs";
@@ -235,7 +236,7 @@ export class Partition {
     window.receive(entry);
     if (!this.#standbys.ownPulls) this.#pullAlarm.set(); // a late delivery
     if (window.isPinned && this.#standbys.haveTurn) window.drain();
-    if (entry.state === "done") this.#ackAlarm.set();
+    if (entry.state === "done" || entry.boundary) this.#ackAlarm.set(); // it may supersede an end
     this.#replica.scheduleSoon();
   }
 
@@ -370,7 +371,10 @@ export class Partition {
       if (api.signal?.aborted) return;
     }
     await api.answer(entries.map((it) => [it.message.reply, ACK]));
-    for (const entry of entries) this.window.remove(entry);
+    for (const entry of entries) {
+      this.window.remove(entry);
+      if (needsNote(this.window, entry)) this.#replica.spawn(this.attempts.noteBoundary(entry));
+    }
     this.#pullAlarm.set();
     this.#replica.scheduleSoon();
   }

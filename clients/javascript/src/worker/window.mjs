@@ -11,6 +11,12 @@
 // 4. Once a delivery has gone elsewhere, the window *drains*: its running handlers finish, and the
 //    other messages go back to JetStream.
 //
+// A *barrier*, such as a drop, waits for all earlier changes, and all later ones wait for it. A
+// snapshot's boundaries are each half of a barrier, so that a failing document holds up only itself.
+// The begin passes what has failed, and later changes pass the end. An end that still waits for a
+// failing change when its collection's next snapshot begins is *superseded*, and gets no call: a copy
+// would remove the documents that the next snapshot hasn't reached yet.
+//
 // A replica has a *claim* for as long as it can prove that no other window has been complete since
 // its own. No other replica can be running a handler then, so two shortcuts are safe. The replica
 // *recalls* the deliveries that it has missed, which would otherwise take `ack_wait` to come again.
@@ -204,6 +210,7 @@ export class Window {
     } else {
       this.entries.set(seq, entry);
       this.sizeBytes += message.data.length;
+      if (!entry.key && this.#isKeyed) markBoundary(entry);
     }
   }
 
@@ -453,7 +460,10 @@ export class Window {
       if (entry.seq > endSeq) break;
       if (entry.role !== "new") {
         this.#lastFailedSeq = entry.seq;
-        const isNext = mayPass && (entry.key ? !entry.isAmong(seen) : !seen.size);
+        const isNext =
+          entry.key && !entry.boundary
+            ? mayPass && !entry.isAmong(seen)
+            : !seen.size || this.#mayPassFailures(entry);
         if (isNext && entry.state === "waiting") heads.push(entry);
       }
       mayPass &&= this.#isKeyed && entry.key !== "";
@@ -478,10 +488,12 @@ export class Window {
     for (const entry of this.entries.values()) {
       if (entry.seq <= front.lastSeq) continue;
       const isDue = entry.state === "waiting" && entry.retryAtMs <= nowMs;
-      const isReady = isDue && entry.seq >= fromSeq && roles.includes(entry.role);
-      if (!entry.key) {
+      let isReady = isDue && entry.seq >= fromSeq && roles.includes(entry.role);
+      if (!entry.key || entry.boundary) {
         const isFirst = !front.keys.size && !blocked.size && !batch.length;
-        return isReady && isFirst ? [entry] : batch;
+        if (isReady && !batch.length && (isFirst || this.#mayPassFailures(entry))) return [entry];
+        if (!entry.key) return batch;
+        isReady = false;
       }
       const mayRun = isReady && !entry.isAmong(front.keys) && !entry.isAmong(blocked);
       if (mayRun && batch.length < entry.batchLimit) {
@@ -494,6 +506,43 @@ export class Window {
   }
 
   /**
+   * Say whether this is a snapshot's begin, and all before it waits for a failure.
+   *
+   * @param {Entry} begin
+   */
+  #mayPassFailures(begin) {
+    if (begin.boundary !== "snapshotBegin") return false;
+    const heldUp = new Set();
+    for (const entry of this.entries.values()) {
+      if (entry === begin) return true;
+      if (!entry.key || (entry.boundary && entry.collection === begin.collection)) break;
+      if (!(entry.failures || entry.isAmong(heldUp) || (entry.boundary && heldUp.size))) break;
+      entry.addTo(heldUp);
+    }
+    return false;
+  }
+
+  /**
+   * Return the begins that can supersede a snapshot's end.
+   *
+   * @param {Entry} end
+   */
+  laterBegins({ collection, seq }) {
+    const begins = this.list().filter((it) => it.boundary === "snapshotBegin");
+    return begins.filter((it) => it.collection === collection && it.seq > seq);
+  }
+
+  #skipSupersededEnds() {
+    let isHeldUp = false;
+    for (const entry of this.entries.values()) {
+      if (isHeldUp && entry.boundary === "snapshotEnd" && this.laterBegins(entry).length) {
+        entry.state = "done";
+      }
+      isHeldUp ||= entry.failures > 0 && entry.state !== "done";
+    }
+  }
+
+  /**
    * Return the handled changes to acknowledge at once, each document's in their order.
    *
    * @param {number} nowMs
@@ -502,6 +551,7 @@ export class Window {
     // While the messages are counted, an acknowledgement in flight would falsify the count.
     const isCounting = this.#mode === "collecting" || this.#mode === "reclaiming";
     if (isCounting || !this.isLeased(nowMs)) return [];
+    if (this.mayHaveFailures && this.#mode === "complete") this.#skipSupersededEnds();
     const entries = this.list();
     const end = entries.findLastIndex((it) => it.state === "done") + 1;
     const handled = [];
@@ -519,4 +569,11 @@ export class Window {
     const postponed = new Set(newest.values());
     return handled.filter((it) => !postponed.has(it));
   }
+}
+
+/** @param {Entry} entry */
+function markBoundary(entry) {
+  const { operation, seq } = entry;
+  if (operation === "snapshotBegin" || operation === "snapshotEnd") entry.boundary = operation;
+  if (operation === "snapshotEnd") entry.key = String(seq); // no other has this key, so all may pass
 }

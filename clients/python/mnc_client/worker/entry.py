@@ -28,6 +28,8 @@ class Entry:
     """How often the message had been delivered when it entered the window."""
     max_batch: int
     """The worker's batch size, or 1 for a change that always comes alone."""
+    boundary: str = ""
+    """`snapshotBegin` or `snapshotEnd`, if the window lets other changes pass each other."""
     order_key: str = ""
     """A second key, from `order_by` or the header `Mnc-Key`; empty if there is none."""
     order_error: BaseException | None = None
@@ -59,6 +61,11 @@ class Entry:
         keys.add(self.key)
         if self.order_key:
             keys.add(self.order_key)
+
+    @property
+    def stamp(self) -> str:
+        """Names the message in a note, also if a restored stream reuses sequence numbers."""
+        return f"{self.delivery.seq} {self.delivery.stored_ns}"
 
     @property
     def attempts(self) -> int:
