@@ -105,7 +105,7 @@ func (w Worker) run(ctx context.Context, handler batchHandler) error {
 	if err != nil {
 		return err
 	}
-	return runReplica(ctx, options)
+	return runWorker(ctx, options)
 }
 
 // end logs an error, because `go worker.Run(…)` would discard it.

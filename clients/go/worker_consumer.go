@@ -10,6 +10,8 @@ import (
 	"fmt"
 	"maps"
 	"slices"
+	"strconv"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -22,6 +24,9 @@ const (
 	// A replica loses its pin after this time without a pull.
 	pinTimeout = 3 * time.Second
 )
+
+// errReplaced says that the consumer which the replica has joined no longer exists, so the replica joins again.
+var errReplaced = errors.New("the consumer was replaced")
 
 // configFields is a consumer's configuration, or a part of it. With a struct, an update would drop
 // the fields that only a newer server knows.
@@ -44,6 +49,7 @@ type consumerState struct {
 	unacknowledged, waitingPulls int
 	pin                          string // the id of the pinned replica's pulls; empty if no replica is pinned
 	serverTime, created          string
+	isRestarting                 bool // whether `mnc workers` wants the replicas to stay away, so that it can take over
 }
 
 func (s *consumerState) UnmarshalJSON(data []byte) error {
@@ -59,6 +65,9 @@ func (s *consumerState) UnmarshalJSON(data []byte) error {
 	if len(info.PriorityGroups) > 0 {
 		s.pin = info.PriorityGroups[0].PinnedClientID
 	}
+	if untilS, err := strconv.ParseInt(info.Config.Metadata["mnc.restart"], 10, 64); err == nil {
+		s.isRestarting = info.TimeStamp.Unix() < untilS
+	}
 	if s.unacknowledged == 0 {
 		s.acknowledgedSeq = s.deliveredSeq
 	}
@@ -67,6 +76,16 @@ func (s *consumerState) UnmarshalJSON(data []byte) error {
 
 func (s *consumerState) isPinned() bool {
 	return slices.Equal(s.config.PriorityGroups, []string{priorityGroup})
+}
+
+// generation returns what a replica learns once, when it joins. Only a new consumer can change it.
+// created won't do, because some servers change such times at a restart.
+func (s *consumerState) generation() string {
+	facts := []string{strconv.FormatUint(max(s.config.OptStartSeq, 1), 10)}
+	for _, name := range []string{"mnc.collection", "mnc.filter", "mnc.count", "mnc.field", "mnc.floor"} {
+		facts = append(facts, s.config.Metadata[name])
+	}
+	return strings.Join(facts, "|")
 }
 
 // hasPassed says whether the consumer's ack floor has reached an entry.
@@ -89,13 +108,18 @@ func (s *consumerState) stepTowards(window int) configFields {
 // durable is the consumer of one partition. It is safe for concurrent use.
 type durable struct {
 	name         string
+	generation   string // that of the consumer which this replica has joined; empty until then
 	updating     sync.Mutex
 	rejectsNotes atomic.Bool
 }
 
+// read returns errReplaced if the name now belongs to another generation.
 func (d *durable) read(ctx context.Context, a *api) (state *consumerState, err error) {
 	if err := a.request(ctx, "CONSUMER.INFO."+a.stream+"."+d.name, "", &state); err != nil {
 		return nil, err
+	}
+	if d.generation != "" && d.generation != state.generation() {
+		return nil, errReplaced
 	}
 	return state, nil
 }

@@ -4,6 +4,9 @@
 // for all replicas. A worker with partitions always starts after the last event that was published
 // with other partitions. Once such an event lies after its start, it may miss changes, and has to end.
 // A worker without partitions ends if an event since its creation was outside of its subject filter.
+//
+// A replica rejoins, with a new group, after `mnc workers` has asked it to leave, or if its consumers
+// are gone. It then creates consumers only in a recreated stream, where all changes are new to it.
 
 package mnc
 
@@ -26,6 +29,9 @@ import (
 // resizePause outlasts the pulls that were sent before a consumer got its pin, which ignore the pin.
 const resizePause = 2 * time.Second
 
+// A replica that rejoins looks this often for a missing consumer: a restart can hide it.
+const maxAbsencesAtJoin = 5
+
 // orderNote tells `mnc workers repartition` which partitions the replicas accept.
 const orderNote = "mnc.order"
 
@@ -45,8 +51,8 @@ type markers struct {
 	lookedUp     sync.Map                // the *publication of other collections, which may be nil
 }
 
-// group stands for a worker's consumers. After join, only the description changes, so the group
-// needs no lock.
+// group stands for a worker's consumers. After join, only the description and joinedStreamS change, so
+// the group needs no lock.
 type group struct {
 	options  *workerOptions
 	startSeq uint64 // 0 for a start from now, until the stream has answered
@@ -58,6 +64,11 @@ type group struct {
 	description       atomic.Pointer[description]
 	partitionsWarning sync.Once
 	keyWarning        sync.Once
+
+	joinedStreamS          int64 // the creation time of the stream in which the joined consumers were last seen
+	formerStreamS          int64 // the previous group's joinedStreamS
+	isRejoining, hasWaited bool
+	absences               int
 }
 
 func newGroup(options *workerOptions) *group {
@@ -66,6 +77,15 @@ func newGroup(options *workerOptions) *group {
 		g.startSeq = max(options.StartSequence, 1)
 	}
 	return g
+}
+
+// successor returns the group with which the replica rejoins.
+func (g *group) successor() *group {
+	return &group{options: g.options, ackWait: g.options.AckWait, startSeq: 1, isRejoining: true, formerStreamS: g.joinedStreamS}
+}
+
+func (g *group) isStreamRecreated() bool {
+	return g.isRejoining && g.formerStreamS != g.stream().Created.Unix()
 }
 
 func (g *group) newAPI() *api {
@@ -187,7 +207,7 @@ func (g *group) asPermitted(filter string) string {
 // findStream fails if the stream is missing, unless the worker is to wait for it.
 func (g *group) findStream(ctx context.Context) error {
 	a := g.newAPI()
-	a.isStreamKnown = false
+	a.isStreamKnown = g.isRejoining
 	err := persist(ctx, a, func(ctx context.Context) error { return g.describe(ctx, a) })
 	if err != jetstream.ErrStreamNotFound || !g.options.WaitForStream {
 		return err
@@ -250,6 +270,10 @@ func (g *group) join(ctx context.Context) (states []*consumerState, err error) {
 	if err != nil {
 		return nil, err
 	}
+	g.joinedStreamS = g.stream().Created.Unix()
+	for number, state := range states {
+		g.consumers[number].generation = state.generation()
+	}
 	if states[0].config.InactiveThreshold > 0 {
 		warnf("NATS deletes the progress of the worker %s while no replica runs: remove "+
 			"inactive_threshold from its consumers and from the stream's consumer_limits", g.options.Name)
@@ -284,6 +308,12 @@ func (g *group) tryJoin(ctx context.Context, a *api) ([]*consumerState, error) {
 	first, err := g.newDurable(0).find(ctx, a)
 	if first == nil && err == nil {
 		first, err = g.createFirst(ctx, a)
+	}
+	if err == nil {
+		err = g.waitForCommand(first)
+	}
+	if err == nil && g.hasWaited {
+		err = g.describe(ctx, a)
 	}
 	if err != nil {
 		return nil, err
@@ -332,6 +362,38 @@ func (g *group) passRemovedEvents(ctx context.Context, a *api) error {
 	return err
 }
 
+// waitForCommand returns a transient error while only `mnc workers` or a deploy can let this replica work.
+func (g *group) waitForCommand(state *consumerState) error {
+	name, text, noted := g.options.Name, g.options.selection.text, state.config.Metadata["mnc.collection"]
+	// Lists without a common entry suggest two services that have chosen the same name.
+	isOwn := func(entry string) bool { return slices.Contains(g.options.Collections, entry) }
+	isRelated := g.isRejoining || slices.ContainsFunc(strings.Split(noted, ","), isOwn)
+	var problem string
+	switch {
+	case state.isRestarting:
+		problem = "waits for `mnc workers`: if that command was interrupted, repeat it"
+	case noted != text && isRelated && state.config.Metadata["mnc.worker"] == name:
+		problem = fmt.Sprintf("reads %s, so this replica stands by: deploy that list, or run "+
+			"`mnc workers set-collections %s '%s'`", noted, name, text)
+	default:
+		return nil
+	}
+	g.hasWaited = true
+	return unavailable("the worker " + name + " " + problem)
+}
+
+// checkNotDeleted fails unless this replica may create a consumer that is missing.
+func (g *group) checkNotDeleted(name string) error {
+	if !g.isRejoining || g.isStreamRecreated() {
+		return nil
+	}
+	problem := "the consumer " + name + " was deleted"
+	if g.absences++; g.absences < maxAbsencesAtJoin {
+		return unavailable(problem)
+	}
+	return workLost(problem)
+}
+
 // checkFit fails if an operator has to adapt the worker to these options.
 func (g *group) checkFit(noted map[string]string) error {
 	name, text, problem := g.options.Name, g.options.selection.text, ""
@@ -346,7 +408,7 @@ func (g *group) checkFit(noted map[string]string) error {
 	default:
 		return nil
 	}
-	return fmt.Errorf("the worker %s %s: to change that and keep its backlog, stop its replicas and run "+
+	return fmt.Errorf("the worker %s %s: to change that and keep its backlog, run "+
 		"`mnc workers set-collections %[1]s '%[3]s'`", name, problem, text)
 }
 
@@ -360,9 +422,24 @@ func (g *group) createFirst(ctx context.Context, a *api) (*consumerState, error)
 		if first, err := g.newDurable(0).find(ctx, a); first != nil || err != nil {
 			return first, err // another replica was faster
 		}
-		return nil, fmt.Errorf("the consumer %s was deleted, but not %[1]s-1 and those of the other partitions, so only "+
+		if err := g.waitForCommand(second); err != nil {
+			return nil, err
+		}
+		problem := fmt.Sprintf("the consumer %s was deleted, but not %[1]s-1 and those of the other partitions, so only "+
 			"a part of the changes would be handled again: delete all of the worker's consumers, or repeat an "+
 			"interrupted `mnc workers` command", g.options.Name)
+		if g.isRejoining {
+			return nil, unavailable(problem)
+		}
+		return nil, errors.New(problem)
+	}
+	if g.isRejoining || g.hasWaited {
+		if err := g.describe(ctx, a); err != nil {
+			return nil, err
+		}
+	}
+	if err := g.checkNotDeleted(g.options.Name); err != nil {
+		return nil, err
 	}
 	if g.floorSeq = g.stream().State.LastSeq; g.startSeq > uint64(g.floorSeq)+1 {
 		return nil, fmt.Errorf("the start is beyond the stream's last sequence %d", g.floorSeq)
@@ -381,9 +458,15 @@ func (g *group) joinPartition(ctx context.Context, a *api, number int, first *co
 	consumer := g.consumers[number]
 	state, err := consumer.find(ctx, a)
 	if state == nil && err == nil {
+		if err := g.checkNotDeleted(consumer.name); err != nil {
+			return nil, err
+		}
 		if state, err = g.create(ctx, a, number); err == nil && first.consumerSeq > 0 {
 			warnf("the consumer %s was deleted: its partition starts over", consumer.name)
 		}
+	}
+	if err == nil {
+		err = g.waitForCommand(state)
 	}
 	if err != nil {
 		return nil, err
@@ -479,10 +562,22 @@ func (g *group) watch(ctx context.Context) error {
 		if err := g.retryAfter(ctx, g.interval(), g.refresh); err != nil {
 			return err
 		}
+		if err := g.retry(ctx, g.confirmStream); err != nil {
+			return err
+		}
 		if err := g.retry(ctx, g.checkSubjects); err != nil {
 			return err
 		}
 	}
+}
+
+// confirmStream never succeeds in a recreated stream.
+func (g *group) confirmStream(ctx context.Context, a *api) error {
+	_, err := g.consumers[0].read(ctx, a)
+	if err == nil {
+		g.joinedStreamS = g.stream().Created.Unix()
+	}
+	return err
 }
 
 // refresh works like describe, but spares a cluster's Raft log. If settings seem to differ, only the

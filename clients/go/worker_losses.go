@@ -246,15 +246,28 @@ func (w *lossWatch) checkTail(ctx context.Context, a *api, d doubt) (string, err
 	}
 	after := stored.Truncate(time.Millisecond).Add(time.Millisecond).UTC()
 	start := jetstream.ConsumerConfig{DeliverPolicy: jetstream.DeliverByStartTimePolicy, OptStartTime: &after, HeadersOnly: true}
-	isReused := state.State.LastSeq < d.seq
+	var found []*message
 	for subject := range strings.FieldsSeq(strings.Replace(w.group.partitions.pattern, "{partition}", "*", 1)) {
-		newer, err := a.find(ctx, w.group.asPermitted(subject), state, start)
+		event, err := a.find(ctx, w.group.asPermitted(subject), state, start)
 		if err != nil {
 			return "", err
 		}
-		isReused = isReused || (newer != nil && newer.seq <= d.seq && newer.stored().After(stored))
+		found = append(found, event)
 	}
-	if !isReused {
+	// Some servers, such as 2.12.1, search too far by time if markers have left gaps.
+	for _, name := range w.options.selection.names {
+		var event *message
+		l, err := a.linkAfter(ctx, name, d.seq)
+		if err == nil && l.previous > 0 {
+			event, err = a.firstAfter(ctx, l.events, l.previous-1)
+		}
+		if err != nil {
+			return "", err
+		}
+		found = append(found, event)
+	}
+	isReused := func(event *message) bool { return event != nil && event.seq <= d.seq && event.stored().After(stored) }
+	if state.State.LastSeq >= d.seq && !slices.ContainsFunc(found, isReused) {
 		return "", nil
 	}
 	w.tailReportedAt = state.Now

@@ -322,6 +322,9 @@ func (p *partition) sync(ctx context.Context, s *sender) error {
 		return err
 	}
 	p.state, p.syncedAt = reading.consumerState, time.Now()
+	if p.state.isRestarting {
+		p.rejoin()
+	}
 	if !p.isStopping() {
 		p.heldAt = p.syncedAt
 	}
@@ -397,7 +400,7 @@ func (p *partition) read(ctx context.Context, s *sender) (_ *consumerReading, er
 		})
 		if hasCode(err, jetstream.JSErrCodeConsumerNotFound) {
 			if p.absences++; p.absences >= maxAbsences {
-				err = workLost("the consumer " + p.consumer.name + " or its stream was deleted")
+				err = errReplaced
 			}
 		}
 		if err != nil {

@@ -11,10 +11,11 @@ import (
 	"context"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 )
 
-// replica is one call of Run. The first error stops all of its partitions gracefully.
+// replica lasts until Run returns or rejoins. The first error stops all of its partitions gracefully.
 type replica struct {
 	options  *workerOptions
 	group    *group
@@ -25,6 +26,8 @@ type replica struct {
 	stop     context.CancelFunc
 	failed   sync.Once
 	err      error
+	// Whether another replica is to continue once this one has stopped.
+	isRejoining atomic.Bool
 
 	scheduleAlarm, doubtAlarm alarm
 	scheduleTimer             *time.Timer // rings scheduleAlarm when a call that was held back is due
@@ -42,9 +45,20 @@ type replica struct {
 	rateLimitLoggedUntil time.Time // the end of the last pause that was logged
 }
 
-func runReplica(ctx context.Context, options *workerOptions) error {
+func runWorker(ctx context.Context, options *workerOptions) error {
+	options.State.enter(WorkerStarting, nil)
+	for g := newGroup(options); ; g = g.successor() {
+		r := runReplica(ctx, g)
+		if r.err != nil || ctx.Err() != nil || !r.isRejoining.Load() {
+			return r.err
+		}
+	}
+}
+
+func runReplica(ctx context.Context, g *group) *replica {
+	options := g.options
 	r := &replica{
-		options: options, group: newGroup(options), lasting: context.WithoutCancel(ctx),
+		options: options, group: g, lasting: context.WithoutCancel(ctx),
 		scheduleAlarm: newAlarm(), doubtAlarm: newAlarm(), policy: newPolicy(options.RetryDelay, options.MaxAttempts),
 	}
 	r.losses = &lossWatch{replica: r, reported: map[string]int64{}}
@@ -54,11 +68,10 @@ func runReplica(ctx context.Context, options *workerOptions) error {
 	if r.guard(r.join()); !r.isStopping() {
 		r.serve()
 	}
-	return r.err
+	return r
 }
 
 func (r *replica) join() error {
-	r.options.State.enter(WorkerStarting, nil)
 	if err := r.group.findStream(r.running); err != nil {
 		return err
 	}
@@ -75,6 +88,9 @@ func (r *replica) join() error {
 	}
 	r.scheduler = &scheduler{policy: r.policy, concurrency: concurrency, batchWait: r.options.BatchWait, ackWait: r.group.ackWait}
 	r.report = newReport(r.group.ackWait, r.options.BatchWait+r.options.Timeout)
+	if err == nil && r.group.isStreamRecreated() { // only now, so that a start after OnLost finds consumers
+		return r.losses.report("the stream was recreated, so it is read from its start")
+	}
 	return err
 }
 
@@ -135,7 +151,17 @@ func (r *replica) guard(err error) {
 }
 
 func (r *replica) fail(err error) {
-	r.failed.Do(func() { r.err = err })
+	if err == errReplaced {
+		r.isRejoining.Store(true)
+	} else {
+		r.failed.Do(func() { r.err = err })
+	}
+	r.stop()
+}
+
+// rejoin hands the changes over as at a shutdown, and then joins the worker again.
+func (r *replica) rejoin() {
+	r.isRejoining.Store(true)
 	r.stop()
 }
 

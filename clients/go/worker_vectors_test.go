@@ -102,6 +102,9 @@ func (r *workerCore) step(name string, argument []byte) any {
 		r.receive(argument)
 	case "confirm":
 		return r.confirm(argument)
+	case "examine":
+		state := decode[*consumerState](r.t, argument)
+		return []any{state.isRestarting, state.generation()}
 	case "interrupt":
 		w.interrupt()
 	case "start":

@@ -2,6 +2,7 @@
 import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import { Message } from "./src/delivery.mjs";
+import { ConsumerState } from "./src/worker/consumer.mjs";
 import { Entry, inStreamOrder } from "./src/worker/entry.mjs";
 import { inherit, markSuspects, toNote } from "./src/worker/handover.mjs";
 import { Policy } from "./src/worker/policy.mjs";
@@ -67,6 +68,11 @@ class Core {
       markSuspects(window, metadata, settings.max_attempts, changesAtOnce);
     }
     return { lacks, disowned: toSeqs(inStreamOrder(disowned)), recalled };
+  }
+
+  examine(info) {
+    const state = new ConsumerState({ ...info, delivered: {} });
+    return [state.isRestarting, state.generation];
   }
 
   interrupt() {

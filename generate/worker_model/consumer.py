@@ -3,6 +3,7 @@
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from datetime import UTC, datetime
 from typing import Any, Final
 
 from generate.worker_model.core import Settings
@@ -28,11 +29,18 @@ class Consumer:
         self._settings = settings
         self.keys: list[str] = []
         self.now_s = self._pinned_until_s = 0.0
-        self.consumer_seq = self.delivered_seq = self._pins = 0
+        self._pins = 0
+        self.pulls: list[Pull] = []
+        self.create(1)
+
+    def create(self, start_seq: int) -> None:
+        """Replace the consumer. Late acknowledgements reach the new one, which has its name."""
+        for pull in self.pulls:
+            pull.status = "interrupted"
+        self.start_seq, self.consumer_seq, self.delivered_seq = start_seq, 0, start_seq - 1
         self.pending: dict[int, float] = {}
         """When each unacknowledged message is due again."""
         self.metadata: dict[str, str] = {}
-        self.pulls: list[Pull] = []
         self._pin = ""
         self._queue: dict[int, None] = {}
         self._reported: set[int] = set()
@@ -46,6 +54,11 @@ class Consumer:
     def state(self) -> list[Any]:
         """Return the answer to CONSUMER.INFO."""
         return [self.consumer_seq, self.delivered_seq, self.floor_seq, len(self.pending), self._pin]
+
+    def info(self) -> dict[str, Any]:
+        """Return the rest of that answer."""
+        config = {"opt_start_seq": self.start_seq, "metadata": {**self.metadata}}
+        return {"config": config, "ts": datetime.fromtimestamp(self.now_s, UTC).isoformat()}
 
     def pull(self, pull: Pull) -> None:
         """Queue a pull, which renews the pin if it has the right id."""

@@ -94,6 +94,9 @@ class Core:
             handover.mark_suspects(window, metadata, settings.max_attempts, at_once)
         return {"lacks": lacks, "disowned": sorted(_seqs(disowned)), "recalled": recalled}
 
+    def _examine(self, info: Json) -> list[Any]:
+        return examine(info)
+
     def _interrupt(self) -> None:
         self.window.interrupt()
 
@@ -155,6 +158,12 @@ class Core:
     def _hand_over(self, consumer: Json) -> str:
         now_s = math.inf if consumer["stops"] else self._now_s
         return handover.to_note(self.window.clear(), consumer["metadata"], consumer["floor"], now_s)
+
+
+def examine(info: Json) -> list[Any]:
+    """Return whether to leave for a restart, and the consumer's generation."""
+    state = ConsumerState(info["config"], 0, 0, 0, 0, 0, 0, "", info["ts"])
+    return [state.is_restarting, state.generation]
 
 
 def _seqs(entries: Sequence[Entry]) -> list[int]:

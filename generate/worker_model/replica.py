@@ -8,7 +8,7 @@ from random import Random
 from typing import Any, Final, Literal
 
 from generate.worker_model.consumer import Consumer, Pull
-from generate.worker_model.core import Core, Settings
+from generate.worker_model.core import Core, Settings, examine
 
 _SLOW_S: Final = 5
 
@@ -49,6 +49,7 @@ class Replica:
         self._inbox = deque[Sequence[Any]]()
         self._reported_at_s, self._missing = -math.inf, 0
         self._has_pulled = False
+        _, self._generation = examine(consumer.info())
         self._recalled: Sequence[int] = ()
         self._tasks = [self._pull(), self._receive(), self._call(), self._acknowledge()]
 
@@ -151,8 +152,15 @@ class Replica:
                 "asked": self._now_s,
                 "reported": self._reported_at_s,
             }
+            info = consumer.info()
             yield
         self._has_pulled = False
+        if examine(info) != [False, self._generation]:  # the world starts the replica that rejoins
+            is_restarting, generation = self._step("examine", info)
+            self.is_stopping |= is_restarting
+            self.is_alive = generation == self._generation
+        while not self.is_alive:
+            yield
         self._recalled = self._step("confirm", reading)["recalled"]
         if window.mode != "reclaiming":
             self._recall()

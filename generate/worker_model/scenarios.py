@@ -13,10 +13,10 @@ _BATCHES: Final = Settings(window=12, concurrency=2, batch_size=4)
 
 
 def records() -> Iterator[Json]:
-    """Play all scenarios, and yield the steps of each replica that has received a message."""
+    """Play all scenarios, and yield the steps of each replica that had something to decide."""
     for name, cores, settings in _runs():
         for number, core in enumerate(cores):
-            if any(it[1] == "receive" for it in core.steps):
+            if any(it[1] in {"receive", "examine"} for it in core.steps):
                 steps = [*_without_repeats(core.steps)]
                 yield {"name": f"{name}, replica {number}", **settings._asdict(), "steps": steps}
 
@@ -161,11 +161,32 @@ def _changing_order_keys(world: World) -> None:
 
 
 def _snapshots_behind_a_bad_change(world: World) -> None:
-    """The first end is superseded, the second begin fails once, and so does the second end."""
+    """Supersede the first end, and fail once at each boundary of the second snapshot."""
     world.publish(["a", "b", "a", "<", "a", "b", ">", "c", "<", "b", ">", "d", "", "e"])
     world.fail_if(
         lambda it: it.began_at_s < 6 if 1 in it.seqs else it.seqs in ([9], [11]) and it.number == 1
     )
+
+
+def _restart_during_a_slow_call(world: World) -> None:
+    """Kill the first command. One replica is frozen, and only finds the new consumer."""
+
+    def handler(attempt: Attempt) -> None:
+        attempt.takes_s = 9 if attempt.seqs == [2] and attempt.began_at_s > 20 else 0.0625
+
+    world.handler = handler
+    world.publish("a")
+    world.restart(1)
+    world.run(7)
+    world.command = None
+    world.run(21)
+    world.publish("bbc")
+    world.run(1)
+    standby = next(it for it in world.replicas if it.is_alive and it is not world.owner)
+    standby.frozen_until_s = world.now_s + 20
+    world.restart(2)
+    world.run(21)
+    world.publish("def")
 
 
 def _random_faults(world: World) -> None:
@@ -196,5 +217,6 @@ _SCENARIOS: Final[Sequence[tuple[Callable[[World], None], Settings, int]]] = (
     (_snapshots_behind_a_bad_change, _CONCURRENT._replace(window=12), 1),
     (_snapshots_behind_a_bad_change, _BATCHES, 1),
     (_snapshots_behind_a_bad_change, _BATCHES._replace(concurrency=1), 1),
+    (_restart_during_a_slow_call, _CONCURRENT, 2),
     (_random_faults, _BATCHES._replace(ack_wait_s=10), 2),
 )

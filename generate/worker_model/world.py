@@ -1,11 +1,12 @@
 """Run replicas beside a consumer, inject faults, and check the order of every call."""
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import pairwise
 from random import Random
 from typing import Final
 
 from generate.programs import GeneratorError
+from generate.worker_model.command import take_over
 from generate.worker_model.consumer import Consumer
 from generate.worker_model.core import Settings
 from generate.worker_model.replica import Attempt, Replica
@@ -30,6 +31,9 @@ class World:
         self.replicas: list[Replica] = []
         """Including those that have ended."""
         self.size = replicas
+        self.command: Iterator[None] | None = None
+        """The running `mnc workers restart`. Set it to None for a kill."""
+        self.restarted_at_s = 0.0
 
     @property
     def now_s(self) -> float:
@@ -57,20 +61,36 @@ class World:
 
         self.handler = handler
 
+    def restart(self, start_seq: int) -> None:
+        """Start a command that moves the worker, while the replicas keep running."""
+
+        def command() -> Iterator[None]:
+            yield from take_over(self.consumer, self.settings.ack_wait_s)
+            if any(it.is_alive and it.running for it in self.replicas):
+                raise GeneratorError(f"a call runs during the restart at {self.now_s} s")
+            self.consumer.create(start_seq)
+            self.consumer.metadata["mnc.floor"] = str(len(self.consumer.keys))
+            self.command, self.restarted_at_s = None, self.now_s
+
+        self.command = command()
+
     def run(self, seconds: float) -> None:
         """Advance the clock."""
         for _ in range(round(seconds / _TICK_S)):
             alive = [it for it in self.replicas if it.is_alive]
-            if sum(not it.is_stopping for it in alive) < self.size:
+            may_join = self.now_s >= int(self.consumer.metadata.get("mnc.restart", 0))
+            if may_join and sum(not it.is_stopping for it in alive) < self.size:
                 self.replicas.append(Replica(self.settings, self.consumer, self.random, self._call))
             for replica in alive:
                 replica.tick()
+            if self.command:
+                next(self.command, None)
             self.consumer.advance(self.now_s + _TICK_S)
 
     def finish(self, within_s: float = 300) -> float:
         """Return how long it takes until all changes are acknowledged."""
         began_at_s = self.now_s
-        while self.consumer.floor_seq < len(self.consumer.keys):
+        while self.command or self.consumer.floor_seq < len(self.consumer.keys):
             if self.now_s > began_at_s + within_s:
                 raise GeneratorError(f"message {self.consumer.floor_seq + 1} is still waiting")
             self.run(_TICK_S)

@@ -20,5 +20,6 @@ durable consumer is treated as a worker with one partition.
 | `skip_note` | tells the replicas which changes were skipped |
 | `restart` | finds out what a new start would skip or repeat |
 | `selection` | the plan for another list of collections |
+| `takeover` | gets the running replicas to leave, and waits for their calls |
 | `requests` | skips changes, and deletes or replaces consumers |
 """

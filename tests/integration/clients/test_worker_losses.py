@@ -1,15 +1,20 @@
 """A worker reports missed changes, and raises no false alarms."""
 
 import asyncio
+import json
 import shutil
+import signal
+from datetime import UTC, datetime
 from functools import partial
 from itertools import count
 
 import mnc_client
 import nats
 import pytest
-from tests.conformance.services import TIMEOUT_S, serve, start_stream, unlinked
+from tests.conformance.services import TIMEOUT_S, serve, start_stream, unlinked, worker_permissions
+from tests.conformance.streams import UnlinkedStream
 from tests.support.asyncio_loop import run_asyncio
+from tests.support.jetstream import publish_message
 from tests.support.servers import OLD_SERVERS
 
 __all__ = [
@@ -184,6 +189,56 @@ def test_a_worker_reports_that_the_stream_lost_acknowledged_messages(start_strea
     shutil.move(tmp_path / "earlier", folder)
     stream.restart_nats()
     services.reach_log(_MISSED + ".*lost acknowledged messages")
+
+
+def test_a_worker_reports_reused_sequence_numbers_that_a_search_by_time_misses(
+    start_own_nats, serve, tmp_path
+):
+    """The binary search of this server, and of 2.12.1, takes a removed marker for an old message."""
+    start_nats = partial(start_own_nats, version=OLD_SERVERS[1])
+    stream = UnlinkedStream(start_nats, worker=worker_permissions())
+    (folder,) = stream.nats.data_dir.glob("**/streams/cs/msgs")
+    stream.restart_nats(is_crash=False)
+    shutil.copytree(folder, tmp_path / "earlier")
+
+    def publish_linked(key, link):
+        event = json.dumps({"operationType": "delete", "documentKey": {"_id": key}}).encode()
+        publish_message(stream.nats.url, f"cs.users.delete.{key}", event, {"Mnc-Previous": link})
+        rollup = {"Nats-Rollup": "sub"}
+        publish_message(stream.nats.url, "cs_position.users", b'{"previous": -1}', rollup)
+
+    publish_linked(0, "0")
+    services = serve(stream.nats).expect([0]).pull(stream)
+    replicas = [process for each in services for process in each.replicas.values()]
+    handled_seq, handled_at = stream.last_seq - 1, datetime.now(UTC).isoformat()
+    for process in replicas:
+        process.send_signal(signal.SIGSTOP)
+    stream.nats.stop()
+    shutil.rmtree(folder)
+    shutil.move(tmp_path / "earlier", folder)
+    stream.restart_nats()
+    publish_linked(1, "0")
+    publish_linked(2, "-2")
+    by_time = {"deliver_policy": "by_start_time", "opt_start_time": handled_at}
+    search = stream.ask("CONSUMER.CREATE.cs", {"stream_name": "cs", "config": by_time})
+    assert search["delivered"]["stream_seq"] >= handled_seq, "the search has found the event"
+    for process in replicas:
+        process.send_signal(signal.SIGCONT)
+    services.reach_log(_MISSED + ".*lost acknowledged messages")
+
+
+def test_a_worker_from_now_continues_at_the_start_of_a_recreated_stream(unlinked, serve):
+    """That stream begins with the repair. A replica that ends at the loss keeps this start too."""
+    unlinked.insert(["old"])
+    running = serve(unlinked.nats, replicas=2, fromNow=True).pull(unlinked, 2)
+    start_ending = partial(serve, unlinked.nats, suffix="_ending", fromNow=True, stopsIfLost=True)
+    ending = start_ending().pull(unlinked)
+    unlinked.ask("STREAM.DELETE.cs")
+    unlinked.create()
+    unlinked.insert(["repair"])
+    running.expect(["repair"]).reach_log(_MISSED + ".*recreated").pull(unlinked, 2).stop()
+    ending.expect_exit(1, _MISSED + ".*recreated")
+    start_ending().expect(["repair"])
 
 
 def test_a_partitioned_worker_exits_if_only_its_first_jetstream_consumer_was_deleted(

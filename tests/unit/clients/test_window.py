@@ -85,6 +85,35 @@ def test_a_snapshot_begin_does_not_pass_a_drop_that_waits_for_a_failing_document
     assert world.seqs("handled") == [2]
 
 
+@pytest.mark.parametrize("seed", seeds(4, soak=300))
+@pytest.mark.parametrize("settings", [Settings(), Settings(12, 4)], ids=["serial", "concurrency"])
+def test_a_restart_waits_for_all_calls_although_replicas_and_commands_are_killed(settings, seed):
+    """The model raises an error if a call runs while the consumer is replaced."""
+    world = World(settings._replace(ack_wait_s=10), replicas=3, seed=seed)
+    random = world.random
+
+    def handler(attempt):
+        attempt.takes_s = random.choices([0.0625, 1, 25], [30, 5, 1])[0]
+        attempt.outcome = "failed" if random.random() < 0.1 else "handled"
+
+    world.handler = handler
+    for _ in range(120):
+        world.publish(random.choices("abcdef", k=random.choice([0, 0, 1])))
+        world.run(1)
+        if random.random() < 0.05:
+            random.choice(world.replicas[-3:]).is_alive = False
+        if random.random() < 0.03:
+            world.command = None
+        if not world.command and random.random() < 0.1:
+            world.restart(random.randint(1, world.consumer.floor_seq + 1))
+    world.restart(1)
+    world.finish(within_s=900)
+    replayed = [it for it in world.attempts if it.began_at_s >= world.restarted_at_s]
+    assert {seq for it in replayed if it.outcome == "handled" for seq in it.seqs} == {
+        *range(1, len(world.consumer.keys) + 1)
+    }
+
+
 @pytest.mark.parametrize("first_keys", [[], ["busy"] * 500], ids=["distinct", "a busy document"])
 def test_starting_many_calls_collects_each_key_once(first_keys, monkeypatch):
     """A search from the window's beginning for each call would cost the concurrency's square."""

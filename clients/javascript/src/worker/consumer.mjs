@@ -22,6 +22,11 @@ export const PINNING = {
 
 /** @typedef {Record<string, any>} Config */
 
+const FIXED_NOTES = ["mnc.collection", "mnc.filter", "mnc.count", "mnc.field", "mnc.floor"];
+
+/** The consumer that the replica has joined no longer exists, so the replica joins again. */
+export class ReplacedError extends Error {}
+
 /** What a worker needs from the answer to CONSUMER.INFO. */
 export class ConsumerState {
   /** @param {ConsumerInfo & {priority_groups?: {pinned_client_id?: string}[]}} info */
@@ -42,10 +47,26 @@ export class ConsumerState {
     this.serverTime = info.ts ?? "";
     this.created = info.created;
   }
+
+  /** Whether `mnc workers` wants the replicas to stay away, so that it can take over. */
+  get isRestarting() {
+    return Date.parse(String(this.serverTime)) < Number(this.metadata["mnc.restart"]) * 1000;
+  }
+
+  /**
+   * What a replica learns once, when it joins. Only a new consumer can change it. `created` won't
+   * do, because some servers change such times at a restart.
+   */
+  get generation() {
+    const notes = FIXED_NOTES.map((name) => this.metadata[name] ?? "");
+    return [this.config.opt_start_seq ?? 1, ...notes].join("|");
+  }
 }
 
 /** The consumer of one partition. */
 export class Consumer {
+  /** That of the consumer which this replica has joined; empty until then. */
+  generation = "";
   #lastUpdate = Promise.resolve();
   #takesNotes = true;
 
@@ -54,9 +75,15 @@ export class Consumer {
     this.name = name;
   }
 
-  /** @param {Api} api */
+  /**
+   * Throws ReplacedError if the name now belongs to another generation.
+   *
+   * @param {Api} api
+   */
   async read(api) {
-    return new ConsumerState(await api.request(`CONSUMER.INFO.${api.stream}.${this.name}`));
+    const state = new ConsumerState(await api.request(`CONSUMER.INFO.${api.stream}.${this.name}`));
+    if (this.generation && this.generation !== state.generation) throw new ReplacedError();
+    return state;
   }
 
   /** @param {Api} api */

@@ -4,11 +4,14 @@
 // for all replicas. A worker with partitions always starts after the last event that was published
 // with other partitions. Once such an event lies after its start, it may miss changes, and has to end.
 // A worker without partitions ends if an event since its creation was outside of its subject filter.
+//
+// A replica *rejoins*, with a new group, after `mnc workers` has asked it to leave, or if its consumers
+// are gone. It then creates consumers only in a recreated stream, where all changes are new to it.
 
 import { setTimeout as sleep } from "node:timers/promises";
 import { isDeepStrictEqual } from "node:util";
 import { NS_PER_MS } from "../delivery.mjs";
-import { isNotFound, warn, workLost } from "../errors.mjs";
+import { UnavailableError, isNotFound, warn, workLost } from "../errors.mjs";
 import { QUIET_MS } from "../follower.mjs";
 import * as legacy from "../legacy.mjs";
 import { covers, toName } from "../names.mjs";
@@ -26,6 +29,8 @@ import { now } from "./waiting.mjs";
 
 /** Outlasts the pulls that were sent before a consumer got its pin, which ignore the pin. */
 const RESIZE_STEP_MS = 2000;
+/** How often a replica that rejoins looks for a missing consumer: a restart can hide it. */
+const MAX_ABSENCES = 5;
 /** Tells `mnc workers repartition` which partitions the replicas accept. */
 const ORDER_NOTE = "mnc.order";
 
@@ -37,6 +42,8 @@ export class Group {
   partitions = new Partitions("", 1);
   /** The stream's end when the worker was created. What was removed before is not a loss. */
   floorSeq = 0;
+  /** The creation time of the stream in which the joined consumers were last seen. */
+  joinedStreamS = 0;
   /** @type {Map<string, Publication>} Of the named collections, as far as they have markers. */
   publications = new Map();
   /** @type {Map<string, Promise<Publication | null>>} */
@@ -46,6 +53,10 @@ export class Group {
   #markersReadAt = { ms: 0, seq: 0 };
   #hasWarnedOfPartitions = false;
   #hasWarnedOfKey = false;
+  #hasWaited = false;
+  #absences = 0;
+  #formerStreamS;
+  #isRejoining;
   /** 0 for a start from now, until the stream has answered. */
   #startSeq;
   #options;
@@ -57,14 +68,18 @@ export class Group {
    * @param {string} stream
    * @param {Options} options
    * @param {AbortSignal} stopping Ends the group's requests and pauses.
+   * @param {number} [formerStreamS] The previous group's `joinedStreamS` if the replica rejoins.
    */
-  constructor(connection, stream, options, stopping) {
+  constructor(connection, stream, options, stopping, formerStreamS) {
     this.connection = connection;
     this.stream = stream;
     this.name = options.name;
     this.ackWaitMs = options.ackWaitMs;
     this.consumers = [new Consumer(this.name)];
-    this.#startSeq = options.fromNow ? 0 : options.startSequence || 1;
+    this.#formerStreamS = formerStreamS;
+    this.#isRejoining = formerStreamS !== undefined;
+    const firstStartSeq = options.fromNow ? 0 : options.startSequence || 1;
+    this.#startSeq = this.#isRejoining ? 1 : firstStartSeq;
     this.#options = options;
     this.#order = options.orderBy ? "custom" : "subject";
     this.#stopping = stopping;
@@ -98,6 +113,10 @@ export class Group {
   /** How often to look at the stream and the consumers while nothing happens. */
   get intervalMs() {
     return Math.min(QUIET_MS, this.streamState.maxAgeMs / 5);
+  }
+
+  get isStreamRecreated() {
+    return this.#isRejoining && this.#formerStreamS !== this.streamState.createdS;
   }
 
   /**
@@ -202,7 +221,7 @@ export class Group {
       await api.retry(() => this.#describe(api));
     } catch (/** @type {any} */ error) {
       if (!isNotFound(error)) throw error;
-      if (!this.#options.waitForStream) {
+      if (!this.#options.waitForStream && !this.#isRejoining) {
         error.message += `: start mnc to create ${this.stream}, or set \`waitForStream\``;
         Error.captureStackTrace(error); // the stack has a copy of the message
         throw error;
@@ -221,6 +240,10 @@ export class Group {
       await sleep(1000, null, { signal: this.#stopping }); // nothing announces the collection
       await this.retry((api) => this.#describe(api));
       states = await this.retry((api) => this.#tryJoin(api));
+    }
+    this.joinedStreamS = this.streamState.createdS;
+    for (const [number, state] of states.entries()) {
+      this.consumers[number].generation = state.generation;
     }
     if (states[0].config.inactive_threshold) {
       warn(
@@ -282,6 +305,8 @@ export class Group {
     }
     const first = (await this.consumers[0].find(api)) ?? (await this.#createFirst(api));
     if (!first) return null;
+    this.#waitForCommand(first);
+    if (this.#hasWaited) await this.#describe(api);
     const {
       "mnc.filter": pattern = "",
       "mnc.count": count = 1,
@@ -316,6 +341,39 @@ export class Group {
   }
 
   /**
+   * Throw UnavailableError while only `mnc workers` or a deploy can let this replica work.
+   *
+   * @param {ConsumerState} state
+   */
+  #waitForCommand({ isRestarting, metadata }) {
+    const [{ text }, noted] = [this.#options.selection, metadata["mnc.collection"] ?? ""];
+    // Lists without a common entry suggest two services that have chosen the same name.
+    const isRelated =
+      this.#isRejoining || noted.split(",").some((it) => text.split(",").includes(it));
+    let problem;
+    if (isRestarting) {
+      problem = "waits for `mnc workers`: if that command was interrupted, repeat it";
+    } else if (noted !== text && isRelated && metadata["mnc.worker"] === this.name) {
+      problem =
+        `reads ${noted}, so this replica stands by: deploy that list, or run ` +
+        `\`mnc workers set-collections ${this.name} '${text}'\``;
+    } else return;
+    this.#hasWaited = true;
+    throw new UnavailableError(`the worker ${this.name} ${problem}`);
+  }
+
+  /**
+   * Throw unless this replica may create a consumer that is missing.
+   *
+   * @param {Consumer} consumer
+   */
+  #checkNotDeleted({ name }) {
+    if (!this.#isRejoining || this.isStreamRecreated) return;
+    const problem = `the consumer ${name} was deleted`;
+    throw ++this.#absences < MAX_ABSENCES ? new UnavailableError(problem) : workLost(problem);
+  }
+
+  /**
    * Throw if an operator has to adapt the worker to these options.
    *
    * @param {Record<string, string>} noted
@@ -334,8 +392,8 @@ export class Group {
       }
     } else return;
     throw new Error(
-      `the worker ${this.name} ${problem}: to change that and keep its backlog, stop its ` +
-        `replicas and run \`mnc workers set-collections ${this.name} '${text}'\``,
+      `the worker ${this.name} ${problem}: to change that and keep its backlog, run ` +
+        `\`mnc workers set-collections ${this.name} '${text}'\``,
     );
   }
 
@@ -349,12 +407,15 @@ export class Group {
     if (second?.metadata["mnc.worker"] === this.name) {
       const first = await this.consumers[0].find(api);
       if (first) return first; // another replica was faster
-      throw new Error(
+      this.#waitForCommand(second);
+      throw new (this.#isRejoining ? UnavailableError : Error)(
         `the consumer ${this.name} was deleted, but not ${this.name}-1 and those of the other ` +
           "partitions, so only a part of the changes would be handled again: delete all of the " +
           "worker's consumers, or repeat an interrupted `mnc workers` command",
       );
     }
+    if (this.#isRejoining || this.#hasWaited) await this.#describe(api);
+    this.#checkNotDeleted(this.consumers[0]);
     this.floorSeq = this.streamState.lastSeq;
     if (this.#startSeq > this.floorSeq + 1) {
       throw new RangeError(`the start is beyond the stream's last sequence ${this.floorSeq}`);
@@ -374,10 +435,12 @@ export class Group {
   async #joinPartition(api, number, first) {
     const consumer = (this.consumers[number] ??= new Consumer(`${this.name}-${number}`));
     const found = await consumer.find(api);
+    if (!found) this.#checkNotDeleted(consumer);
     const state = found ?? (await consumer.create(api, this.#config(number)));
     if (!found && first.consumerSeq) {
       warn(`the consumer ${consumer.name} was deleted: its partition starts over`);
     }
+    this.#waitForCommand(state);
     const isOrdered = state.isPinned || state.config.max_ack_pending === 1;
     const isOurs = Object.entries(this.#identity()).every(
       ([key, it]) => state.metadata[key] === it,
@@ -462,6 +525,8 @@ export class Group {
       await sleep(this.intervalMs, null, { signal: this.#stopping });
       const isSame = this.streamState.isClustered && (await this.retry((api) => this.#glance(api)));
       if (!isSame) await this.retry((api) => this.#describe(api));
+      await this.retry((api) => this.consumers[0].read(api)); // never returns in a recreated stream
+      this.joinedStreamS = this.streamState.createdS;
       await this.retry((api) => this.#checkSubjects(api));
     }
   }

@@ -89,7 +89,7 @@ export class LossWatch {
       if (doubt.kind === "link") return this.#describeGap(doubt.link, doubt.seq);
       return doubt.kind === "tail" ? this.#checkTail(api, doubt) : this.#checkGap(api, doubt);
     });
-    if (problem) await this.#report(problem);
+    if (problem) await this.report(problem);
   }
 
   /**
@@ -104,11 +104,15 @@ export class LossWatch {
     const finding = group.retry((api) => firstAfter(api, subject, seq - 1), deadline);
     const found = await unless(deadline, finding);
     if (found === undefined || found?.seq === seq) return;
-    await this.#report(`events from sequence ${seq} on were removed unhandled`);
+    await this.report(`events from sequence ${seq} on were removed unhandled`);
   }
 
-  /** @param {string} problem */
-  async #report(problem) {
+  /**
+   * Throws what `onLost` throws.
+   *
+   * @param {string} problem
+   */
+  async report(problem) {
     const { calls, group, state } = this.#replica;
     const loss = workLost(`the worker ${group.name} may have missed changes: ${problem}`);
     state.losses++;
@@ -161,12 +165,17 @@ export class LossWatch {
     if (toMs(storedNs) < this.#tailReportedAtMs) return "";
     const state = await api.streamState();
     const start = { deliver_policy: "by_start_time", opt_start_time: new Date(toMs(storedNs) + 1) };
-    let isReused = state.lastSeq < seq;
+    const found = [];
     for (const subject of this.#replica.group.filters()) {
-      const newer = await api.find(subject, state.leader, { ...start, headers_only: true });
-      isReused ||= !!newer && newer.seq <= seq && newer.timestampNanos > storedNs;
+      found.push(await api.find(subject, state.leader, { ...start, headers_only: true }));
     }
-    if (!isReused) return "";
+    // Some servers, such as 2.12.1, search too far by time if markers have left gaps.
+    for (const name of this.#replica.options.selection.names) {
+      const { events, previous } = await linkAfter(api, name, seq);
+      if (previous) found.push(await firstAfter(api, events, previous - 1));
+    }
+    const isReused = found.some((it) => it && it.seq <= seq && it.timestampNanos > storedNs);
+    if (state.lastSeq >= seq && !isReused) return "";
     this.#tailReportedAtMs = state.nowMs;
     return (
       "the stream lost acknowledged messages, and the consumer skips the new ones up to " +

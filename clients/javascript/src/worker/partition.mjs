@@ -7,12 +7,12 @@ import { setTimeout as sleep } from "node:timers/promises";
 import { linkOf } from "../audit.mjs";
 import { decodeEvent } from "../decoding.mjs";
 import { Message, NO_LINK, NS_PER_MS, replyFor } from "../delivery.mjs";
-import { NO_CONSUMER, UnavailableError, hasCode, warn, workLost } from "../errors.mjs";
+import { NO_CONSUMER, UnavailableError, hasCode, warn } from "../errors.mjs";
 import { covers } from "../names.mjs";
 import { PULL_WAIT_MS, PullInbox, statusListeners } from "../session.mjs";
 import { Attempts } from "./attempts.mjs";
 import { needsNote } from "./barrier.mjs";
-import { PRIORITY_GROUP } from "./consumer.mjs";
+import { PRIORITY_GROUP, ReplacedError } from "./consumer.mjs";
 import { Entry, inStreamOrder } from "./entry.mjs";
 import { HANDOVER_NOTE, inherit, toNote } from "./handover.mjs";
 import { PROGRESS_NOTE } from "./progress.mjs";
@@ -322,7 +322,7 @@ export class Partition {
     const [held, askedAtMs, reportedAtMs] = [this.window.size, now(), this.#renewedAtMs];
     const state = await this.consumer.read(this.api).catch((error) => {
       if (!hasCode(error, NO_CONSUMER) || ++this.#absences < MAX_ABSENCES) throw error;
-      throw workLost(`the consumer ${this.consumer.name} or its stream was deleted`);
+      throw new ReplacedError();
     });
     this.#absences = 0;
     return { state, missing: state.unacknowledged - held, askedAtMs, reportedAtMs };
@@ -336,6 +336,7 @@ export class Partition {
   #confirm(reading) {
     const { window, attempts } = this;
     const state = (this.state = reading.state);
+    if (state.isRestarting) this.#replica.rejoin();
     this.#syncedAtMs = now();
     if (!this.#replica.stopping.aborted) this.#heldAtMs = this.#syncedAtMs;
     this.#wasInterrupted = false;

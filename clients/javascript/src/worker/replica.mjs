@@ -3,6 +3,7 @@
 import { setMaxListeners } from "node:events";
 import { setImmediate as immediate } from "node:timers/promises";
 import { Calls } from "./calls.mjs";
+import { ReplacedError } from "./consumer.mjs";
 import { Group } from "./group.mjs";
 import { LossWatch } from "./losses.mjs";
 import { Ordering } from "./ordering.mjs";
@@ -37,6 +38,8 @@ export class Replica {
   losses = new LossWatch(this);
   /** @type {Sharing} */
   sharing = new Sharing(this);
+  /** Whether another Replica is to continue once this one has stopped. */
+  isRejoining = false;
   longestSuccessMs = 0;
   /** The end of the last pause that was logged. */
   rateLimitLoggedUntilMs = -Infinity;
@@ -56,11 +59,12 @@ export class Replica {
    * @param {string} stream
    * @param {Options} options
    * @param {WorkerState} state
+   * @param {number} [formerStreamS] The previous group's `joinedStreamS` if the replica rejoins.
    */
-  constructor(connection, stream, options, state) {
+  constructor(connection, stream, options, state, formerStreamS) {
     this.options = options;
     this.state = state;
-    this.group = new Group(connection, stream, options, this.stopping);
+    this.group = new Group(connection, stream, options, this.stopping, formerStreamS);
     this.policy = new Policy(options.retryDelayMs, options.maxAttempts);
     this.calls = new Calls(options);
     this.ordering = new Ordering(options, this.calls);
@@ -86,6 +90,10 @@ export class Replica {
     // The service may have to be ready before it can write the collection's first document.
     this.state.phase = "running";
     const states = await group.join();
+    // Only now, so that a start after `onLost` finds consumers.
+    if (group.isStreamRecreated) {
+      await this.losses.report("the stream was recreated, so it is read from its start");
+    }
     const concurrency = options.concurrency > 1 ? options.concurrency : states.length;
     this.scheduler = new Scheduler(this.policy, concurrency, options.batchWaitMs, group.ackWaitMs);
     const limitMs = Number(options.batchWaitMs) + Number(options.timeoutMs);
@@ -111,7 +119,14 @@ export class Replica {
 
   /** @param {unknown} error */
   fail(error) {
-    this.#thrown ??= { error };
+    if (error instanceof ReplacedError) this.isRejoining = true;
+    else this.#thrown ??= { error };
+    this.#stop();
+  }
+
+  /** Hand the changes over as at a shutdown, and then join the worker again. */
+  rejoin() {
+    this.isRejoining = true;
     this.#stop();
   }
 

@@ -76,7 +76,12 @@ export async function work(connection, stream, collection, name, handler, option
   try {
     checkStreamName(stream);
     const checked = new Options(collection, name, handler, options);
-    await new Replica(connection, stream, checked, state).run(options.signal);
+    /** @type {Replica | undefined} */
+    let replica;
+    do {
+      replica = new Replica(connection, stream, checked, state, replica?.group.joinedStreamS);
+      await replica.run(options.signal);
+    } while (replica.isRejoining);
     state.phase = "stopped";
   } catch (error) {
     state.phase = "failed";

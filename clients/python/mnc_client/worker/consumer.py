@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Mapping
+from datetime import datetime
 from typing import Any, Final, NamedTuple
 
 from nats.js.errors import APIError
@@ -28,6 +29,12 @@ PINNING: Final[Mapping[str, object]] = {
 }
 
 Config = dict[str, Any]
+
+_FIXED_NOTES: Final = ("mnc.collection", "mnc.filter", "mnc.count", "mnc.field", "mnc.floor")
+
+
+class ReplacedError(Exception):
+    """The consumer that the replica has joined no longer exists, so the replica joins again."""
 
 
 class ConsumerState(NamedTuple):
@@ -69,18 +76,41 @@ class ConsumerState(NamedTuple):
     def is_pinned(self) -> bool:
         return self.config.get("priority_groups") == [PRIORITY_GROUP]
 
+    @property
+    def is_restarting(self) -> bool:
+        """Whether `mnc workers` wants the replicas to stay away, so that it can take over."""
+        until_s = self.metadata.get("mnc.restart", "")
+        if not until_s.isdecimal():
+            return False
+        return datetime.fromisoformat(self.server_time).timestamp() < int(until_s)
+
+    @property
+    def generation(self) -> str:
+        """What a replica learns once, when it joins. Only a new consumer can change it.
+
+        `created` won't do, because some servers change such times at a restart.
+        """
+        notes = (self.metadata.get(name, "") for name in _FIXED_NOTES)
+        return "|".join([str(self.config.get("opt_start_seq", 1)), *notes])
+
 
 class Consumer:
     """The consumer of one partition."""
 
     def __init__(self, name: str) -> None:
         self.name = name
+        self.generation = ""
+        """That of the consumer which this replica has joined; empty until then."""
         self._updating = asyncio.Lock()
         self._takes_notes = True
 
     async def read(self, session: Session) -> ConsumerState:
+        """Raise ReplacedError if the name now belongs to another generation."""
         verb = f"CONSUMER.INFO.{session.stream}.{self.name}"
-        return ConsumerState.of(await session.ask(verb, {}))
+        state = ConsumerState.of(await session.ask(verb, {}))
+        if self.generation and self.generation != state.generation:
+            raise ReplacedError
+        return state
 
     async def find(self, session: Session) -> ConsumerState | None:
         try:

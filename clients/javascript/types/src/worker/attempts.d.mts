@@ -13,6 +13,8 @@ export class Attempts {
     standbys: Standbys;
     /** @param {Call} call */
     start(call: Call): void;
+    /** @param {Entry} begin */
+    noteBoundary(begin: Entry): Promise<boolean>;
     /**
      * Drop the stuck changes that the consumer no longer has, and those to be skipped.
      *
@@ -36,7 +38,7 @@ export class Attempts {
 }
 import type { Call } from "./policy.mjs";
 import { Standbys } from "./standbys.mjs";
-import type { ConsumerState } from "./consumer.mjs";
 import type { Entry } from "./entry.mjs";
+import type { ConsumerState } from "./consumer.mjs";
 import type { Replica } from "./replica.mjs";
 import type { Window } from "./window.mjs";

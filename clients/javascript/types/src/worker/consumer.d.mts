@@ -14,7 +14,9 @@ export namespace PINNING {
     let priority_groups: string[];
     let priority_timeout: number;
 }
-/** @typedef {Record<string, any>} Config */
+/** The consumer that the replica has joined no longer exists, so the replica joins again. */
+export class ReplacedError extends Error {
+}
 /** What a worker needs from the answer to CONSUMER.INFO. */
 export class ConsumerState {
     /** @param {ConsumerInfo & {priority_groups?: {pinned_client_id?: string}[]}} info */
@@ -38,13 +40,26 @@ export class ConsumerState {
     pin: string;
     serverTime: string;
     created: string;
+    /** Whether `mnc workers` wants the replicas to stay away, so that it can take over. */
+    get isRestarting(): boolean;
+    /**
+     * What a replica learns once, when it joins. Only a new consumer can change it. `created` won't
+     * do, because some servers change such times at a restart.
+     */
+    get generation(): string;
 }
 /** The consumer of one partition. */
 export class Consumer {
     /** @param {string} name */
     constructor(name: string);
+    /** That of the consumer which this replica has joined; empty until then. */
+    generation: string;
     name: string;
-    /** @param {Api} api */
+    /**
+     * Throws ReplacedError if the name now belongs to another generation.
+     *
+     * @param {Api} api
+     */
     read(api: Api): Promise<ConsumerState>;
     /** @param {Api} api */
     find(api: Api): Promise<ConsumerState | null>;

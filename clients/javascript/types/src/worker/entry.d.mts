@@ -16,6 +16,8 @@ export class Entry {
      * @param {number} maxBatch
      */
     constructor(message: Message, change: DeliveredChange, collection: string, receivedAtMs: number, maxBatch: number);
+    /** `snapshotBegin` or `snapshotEnd`, if the window lets other changes pass each other. */
+    boundary: string;
     /** A second key, from `orderBy` or the header `Mnc-Key`; empty if there is none. */
     orderKey: string;
     /**
@@ -75,6 +77,8 @@ export class Entry {
     isAmong(keys: Set<string>): boolean;
     /** @param {Set<string>} keys */
     addTo(keys: Set<string>): void;
+    /** Names the message in a note, also if a restored stream reuses sequence numbers. */
+    get stamp(): string;
     /** How often the consumer has delivered the message, including the latest time. */
     get deliveries(): number;
     /** How often the change may have been tried. A crash may have been another change's. */

@@ -13,14 +13,17 @@ export class Group {
      * @param {string} stream
      * @param {Options} options
      * @param {AbortSignal} stopping Ends the group's requests and pauses.
+     * @param {number} [formerStreamS] The previous group's `joinedStreamS` if the replica rejoins.
      */
-    constructor(connection: NatsConnection, stream: string, options: Options, stopping: AbortSignal);
+    constructor(connection: NatsConnection, stream: string, options: Options, stopping: AbortSignal, formerStreamS?: number);
     /** Known after `findStream`. */
     streamState: StreamState;
     /** An unpartitioned worker has one partition, whose pattern lists its filters with spaces. */
     partitions: Partitions;
     /** The stream's end when the worker was created. What was removed before is not a loss. */
     floorSeq: number;
+    /** The creation time of the stream in which the joined consumers were last seen. */
+    joinedStreamS: number;
     /** @type {Map<string, Publication>} Of the named collections, as far as they have markers. */
     publications: Map<string, Publication>;
     connection: NatsConnection;
@@ -45,6 +48,7 @@ export class Group {
     retry<T>(action: (api: Api) => Promise<T>, signal?: AbortSignal): Promise<T>;
     /** How often to look at the stream and the consumers while nothing happens. */
     get intervalMs(): number;
+    get isStreamRecreated(): boolean;
     /**
      * Return the filters for reading events, spelled as the user's permissions have them.
      *

@@ -29,7 +29,6 @@ export function markSuspects(window: Window, metadata: Metadata, maxAttempts: nu
 /** @typedef {Record<string, string>} Metadata */
 export const HANDOVER_NOTE: "mnc.handover";
 export const SUSPECT_NOTE: "mnc.suspect";
-export function toSuspectNote({ seq, message }: Entry): string;
 export type Metadata = Record<string, string>;
 import type { Window } from "./window.mjs";
 import type { Entry } from "./entry.mjs";

@@ -16,6 +16,12 @@ export class LossWatch {
      * @param {Message} oldest
      */
     checkReturned({ subject, seq }: Message): Promise<void>;
+    /**
+     * Throws what `onLost` throws.
+     *
+     * @param {string} problem
+     */
+    report(problem: string): Promise<void>;
     #private;
 }
 import { Alarm } from "./waiting.mjs";

@@ -5,8 +5,9 @@ export class Replica {
      * @param {string} stream
      * @param {Options} options
      * @param {WorkerState} state
+     * @param {number} [formerStreamS] The previous group's `joinedStreamS` if the replica rejoins.
      */
-    constructor(connection: NatsConnection, stream: string, options: Options, state: WorkerState);
+    constructor(connection: NatsConnection, stream: string, options: Options, state: WorkerState, formerStreamS?: number);
     /** @type {Partition[]} */
     partitions: Partition[];
     /** Known once there are partitions. */
@@ -17,6 +18,8 @@ export class Replica {
     losses: LossWatch;
     /** @type {Sharing} */
     sharing: Sharing;
+    /** Whether another Replica is to continue once this one has stopped. */
+    isRejoining: boolean;
     longestSuccessMs: number;
     /** The end of the last pause that was logged. */
     rateLimitLoggedUntilMs: number;
@@ -36,6 +39,8 @@ export class Replica {
     spawn(job: Promise<unknown>): void;
     /** @param {unknown} error */
     fail(error: unknown): void;
+    /** Hand the changes over as at a shutdown, and then join the worker again. */
+    rejoin(): void;
     resume(): void;
     updatePhase(): void;
     /** Call `schedule` once for all that happens in this turn of the event loop. */

@@ -138,6 +138,12 @@ export class Window {
         front?: Front;
     }): Entry[];
     /**
+     * Return the begins that can supersede a snapshot's end.
+     *
+     * @param {Entry} end
+     */
+    laterBegins({ collection, seq }: Entry): Entry[];
+    /**
      * Return the handled changes to acknowledge at once, each document's in their order.
      *
      * @param {number} nowMs
