@@ -194,7 +194,7 @@ def test_a_worker_reports_that_the_stream_lost_acknowledged_messages(start_strea
 def test_a_worker_reports_reused_sequence_numbers_that_a_search_by_time_misses(
     start_own_nats, serve, tmp_path
 ):
-    """The binary search of this server, and of 2.12.1, takes a removed marker for an old message."""
+    """The search of this server, and of 2.12.1, takes a removed marker for an old message."""
     start_nats = partial(start_own_nats, version=OLD_SERVERS[1])
     stream = UnlinkedStream(start_nats, worker=worker_permissions())
     (folder,) = stream.nats.data_dir.glob("**/streams/cs/msgs")

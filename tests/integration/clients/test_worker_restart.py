@@ -98,7 +98,7 @@ def _versions(steps):
 
 
 def _assert_no_overlap(steps):
-    """A call ends before its document's next one begins, unless its replica was killed."""
+    """Check that each call that ends is the last one that has begun for its document."""
     running = {}
     for step in steps:
         call = step["pid"], step["sequence"]
@@ -113,7 +113,7 @@ def _assert_no_overlap(steps):
     ("settings", "concurrency"), [(_PARTITIONS, 4), *variants((_PARTITIONS, 1), ({}, 4), ({}, 1))]
 )
 def test_a_replay_keeps_each_documents_order_under_writes_and_kills(
-    settings, concurrency, seed, start_stream, serve, worker_programs
+    settings, concurrency, seed, *, start_stream, serve, worker_programs
 ):
     """One command dies while the replicas leave, and one between the old and the new consumers."""
     stream, random = start_stream(**settings), Random(seed)
@@ -213,7 +213,7 @@ def test_a_rolling_deploy_adds_a_collection_and_is_rolled_back_while_all_replica
     total = written.total() + 3
     mailer.wait(lambda it: len(it.handled()) == total, "all changes")
     _wait_for_pulls(mailer, stream, len(old))
-    assert mailer.handled().total() < total + 20  # without the replicas' progress, it would be 100
+    assert mailer.handled().total() < total + 20  # not all that was handled while the commands ran
     assert all(it.poll() is None for it in mailer.replicas.values()), mailer.log
     _assert_no_overlap(mailer.steps())
 

@@ -17,7 +17,7 @@ _PARTITIONED = "{stream}.{collection}.{operation}.{partition:4}"
 def test_failing_documents_hold_up_only_themselves_through_two_snapshots(
     settings, start_stream, serve, tmp_path
 ):
-    """The second snapshot supersedes the end of the first, and also has a failure in partition 0."""
+    """The second snapshot supersedes the first end, and also has a failure in partition 0."""
     stream = start_stream(**settings)
     (down := tmp_path / "down").touch()
     stream.insert([1, 5])
