@@ -89,7 +89,7 @@ def test_mnc_suggests_a_rewind_for_collections_created_during_a_move_to_a_new_st
 ):
     """A collection that matches a glob is created while mnc is down.
 
-    mnc restarts with a new stream and a new checkpoint collection, so it has no position from
+    mnc restarts with a new stream, and its checkpoints are dropped, so it has no position from
     before the creation and misses the first insert. It logs a warning with an `mnc rewind` command,
     which publishes that insert.
     """
@@ -99,7 +99,8 @@ def test_mnc_suggests_a_rewind_for_collections_created_during_a_move_to_a_new_st
     assert connector.terminate() == 0
     assert not connector.log("discovery.uncertain")
     deployment.db.users.insert_one({"_id": "waiting"})
-    deployment.settings |= {"NATS_STREAM_NAME": "moved", "MONGO_RESUME_TOKENS_COLLECTION": "other"}
+    deployment.db.drop_collection("cs_resume_tokens")
+    deployment.settings["NATS_STREAM_NAME"] = "moved"
     (warning,) = deployment.start_ready().log("discovery.uncertain")
     (command,) = re.findall("`mnc (rewind .*?)`", warning["remedy"])
     assert deployment.run(*shlex.split(command.replace("NAME", "users"))).returncode == 0

@@ -77,6 +77,34 @@ async def test_a_move_publishes_the_pending_changes_before_its_snapshot(names, s
     assert site.published == ["update", *reads]
 
 
+@pytest.mark.parametrize("watched", ["orders", "*"])
+@virtual_time
+async def test_a_quiet_collection_moves_although_its_marker_has_left_the_oplog(watched):
+    site = _Site(watched)
+    async with site.running("cs"):
+        await site.wait(5)
+        await site.write("insert")
+        site.source.forget()
+        await site.wait(70)
+    await site.write("update")
+    async with site.running("shop", **_NAME_AND_CHECKPOINTS):
+        await site.wait(20)
+    assert site.published == ["update"]
+    assert not await site.checkpoints["shop_tokens"].store("shop").losses.of(ns("orders"))
+
+
+@virtual_time
+async def test_a_collection_that_is_created_during_a_move_is_published_from_its_first_change():
+    site = _Site("*")
+    async with site.running("cs"):
+        await site.wait(15)
+    site.source.write("refunds")
+    await site.wait(2)
+    async with site.running("shop", **_NAME_AND_CHECKPOINTS):
+        await site.wait(20)
+    assert site.published == ["insert"]
+
+
 @pytest.mark.parametrize("was_published", [True, False])
 @virtual_time
 async def test_a_moved_name_keeps_its_snapshot_if_consumers_may_have_a_copy(was_published):

@@ -29,8 +29,9 @@ inherited.
 What can't be inherited
 -----------------------
 
-Discovery's position and its release record stay behind with the checkpoints, and a released
-collection has no marker. So a move of the checkpoints can go wrong in three ways:
+The release record stays behind with the checkpoints, and a released collection has no marker.
+Discovery's position is lost too, unless a marker in the previous stream leads to those checkpoints.
+So a move of the checkpoints can go wrong in three ways:
 
 | The collection | With the checkpoints, these change | Its changes |
 | --- | --- | --- |

@@ -43,6 +43,7 @@ from mnc.position.release import ReleaseRecord
 from mnc.position.relocation.planner import plan_checkpoint, plan_relocation
 from mnc.position.relocation.records import (
     IsRunning,
+    LeftCheckpoint,
     OtherCheckpoint,
     OtherCheckpoints,
     OtherMarkers,
@@ -539,7 +540,11 @@ _ROWS = _CHECKPOINTS | _OTHER_STREAMS | _REPEATED_MOVES | _RELEASES
 
 def _planned(planner, row):
     """Plan a row, by default with no other checkpoints and no markers of released collections."""
-    usual = _others() | {_RELEASES_HERE: (), _ALL_RELEASES: ()}
+    usual = _others() | {
+        _RELEASES_HERE: (),
+        _ALL_RELEASES: (),
+        LeftCheckpoint("old", "dropped"): None,
+    }
     return planned(planner, row, {key: it for key, it in usual.items() if key not in row.answers})
 
 
