@@ -27,6 +27,10 @@ from bench.servers import fresh_servers
 
 _ROUNDS = 3
 _BACKENDS = "select 1 from pg_stat_activity where application_name = 'mnc-postgres'"
+_SIZES = """
+select pg_total_relation_size('sink.orders'), sum(pg_total_relation_size(oid))::bigint
+from pg_class where relkind = 'r' and relname ~ '^mnc_(typed|pending)_'
+"""
 
 
 def _order(number: int) -> dict[str, object]:
@@ -51,12 +55,12 @@ def _backends_cpu_s(postgres: Postgres) -> float:
 
 
 def _replicate(postgres: Postgres, env: dict[str, str], *, has_views: bool) -> tuple[float, float]:
-    """Return the CPU seconds of the sink and of Postgres, until the views have the last order."""
+    """Return the CPU seconds of the sink and of Postgres, until the views are current."""
     postgres.query("drop schema if exists sink, analytics cascade")
     options = ["--schema=sink", *(["--view-schema=analytics"] if has_views else [])]
     done = "select from sink.orders_progress where complete"
     if has_views:
-        done += " and to_regclass('analytics.orders__last') is not null"
+        done += " and views_until is not null"
     before_s = _backends_cpu_s(postgres)
     with subprocess.Popen([*SINK, "orders", *options], env=env, stderr=subprocess.DEVNULL) as sink:
         try:
@@ -85,7 +89,6 @@ def main(*, orders: int) -> None:
     """Print the median CPU times of alternating runs, which include the sink's start."""
     with fresh_servers() as servers, running_postgres() as postgres:
         servers.database["orders"].insert_many(map(_order, range(orders)))
-        servers.database["orders"].insert_one({"last": [1]})
         connector = servers.start(
             ["orders"], MONGO_SNAPSHOT="initial", MONGO_WATCH_OPERATIONS=OPERATIONS
         )
@@ -98,12 +101,15 @@ def main(*, orders: int) -> None:
             )
             for _ in range(_ROUNDS)
         ]
+        ((documents_bytes, typed_bytes),) = postgres.query(_SIZES)
     times = [median(it) / orders * 1e6 for it in zip(*runs, strict=True)]
     rows = [
         (name, f"{plain:.0f}", f"{typed:.0f}", f"{typed / plain:.2f}")
         for name, plain, typed in zip(("sink", "Postgres"), times[:2], times[2:], strict=True)
     ]
     print_table("CPU for each order", ("", "µs", "µs with --view-schema", "ratio"), rows)
+    sizes = [(f"{documents_bytes / 1e6:.0f}", f"{typed_bytes / 1e6:.0f}")]
+    print_table("Disk space, with indexes", ("MB of documents", "MB of typed rows"), sizes)
 
 
 if __name__ == "__main__":

@@ -236,6 +236,7 @@ ROWS: Mapping[str, Sequence[Panel]] = {
             "bool",
             [Level(metric="mnc_postgres_table_complete", by=TABLE, over="min")],
         ),
+        Panel("Lag of the views", "s", [Level(metric="mnc_postgres_views_lag_seconds", by=TABLE)]),
         Panel("Rows set aside", "short", [Level(metric="mnc_postgres_rows_set_aside", by=TABLE)]),
     ),
 }

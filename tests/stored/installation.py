@@ -4,7 +4,7 @@ Three instances watch four collections, each of which leaves other data behind:
 
 | Collection | Has |
 | --- | --- |
-| `users` | a key-value bucket, a large payload, a follower, the worker `mailer` and the sink |
+| `users` | a bucket, a large payload, a follower, the worker `mailer`, the sink and its views |
 | `orders` | a pause, custom subjects whose partitions have changed, and the worker `billing` |
 | `movies` | an unfinished snapshot |
 | `reviews` | a current checkpoint; the tests purge its marker, so that the checkpoint applies |

@@ -47,7 +47,7 @@ nats_subject = "{stream}.{collection}.{partition:%d}.{id}.{operation}"
 """
 
 _MOVIES = 12
-_FEATURES = (*_OF_BUCKET, "partitions", "follower", "workers")
+_FEATURES = (*_OF_BUCKET, "partitions", "follower", "workers", "views")
 
 
 class _Scenario:
@@ -68,7 +68,7 @@ class _Scenario:
         installation.start_instances(1, version)
         installation.wait_for_lanes()
         wait_until(self._has_empty_snapshot, timeout_s=TIMEOUT_S, what="the bucket's snapshot")
-        self._insert("users", 1, 2)
+        self._insert("users", 1, 2, tags=["a", "b"])
         self._insert("users", 3, text="x" * MAX_PAYLOAD_BYTES)
         self._insert("orders", 1, 2)
         self._insert("movies", *range(1, _MOVIES + 1))
@@ -139,9 +139,10 @@ class _Scenario:
 
     def _run_sink(self, commit):
         checkout, url = released_checkout(commit), self._postgres.tenant_url()
+        has_views = "views" in self._features
         example = checkout / "examples/python/copy_table.py"
         if (checkout / "clients/python/mnc_postgres").exists():
-            command = [*SINK, "users"]
+            command = [*SINK, "users", *(["--view-schema=analytics"] if has_views else [])]
         elif example.exists():  # the sink began as an example
             command = [sys.executable, example, self._installation.nats.url, url]
         else:
@@ -153,6 +154,9 @@ class _Scenario:
             timeout_s=TIMEOUT_S,
             what="the sink's rows",
         )
+        if has_views:
+            query = "table analytics.users__tags"
+            wait_until(lambda: self._postgres.query(query), timeout_s=TIMEOUT_S, what="the views")
         sink.kill()
 
 

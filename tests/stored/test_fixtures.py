@@ -9,9 +9,13 @@ The fixtures of development builds have the older forms that still need a reader
 | `paused-by` | a marker with `pausedBy`, and a progress table with few columns |
 | `unlisted-payloads` | a large payload that can't be fetched by its listed name |
 | `outdated-check` | a progress row that an older sink wrote after a newer one |
+| `converting-views` | the views of 0.7.0, which convert the documents, with their statistics |
+| `typed-rows` | views of typed rows, with their triggers |
 
 The markers of 0.1.0 to 0.4.0 have no `partitionHistory`.
 """
+
+from functools import partial
 
 import pytest
 from tests.faults.test_kv_bucket import read_bucket
@@ -158,13 +162,39 @@ def _check_sink(installation, fixture, postgres, *, is_refilled):
     if not is_refilled:  # the sink would correct this row if it began again
         postgres.query("""update users set document = '{"kept": true}' where id = '3'""", database)
         expected["3"] = {"kept": True}
-    sink = installation.start_sink([*SINK, "users"], postgres.tenant_url(database))
+    command = [*SINK, "users", "--view-schema=analytics"]
+    query = partial(postgres.query, database=database, as_tenant=True)
+    has_views = bool(query("table analytics.users__tags"))
+    if has_views:  # an analyst's view prevents the sink from dropping anything
+        query("create view mine as select _id, _seq from analytics.users")
+    sink = installation.start_sink(
+        command if has_views else command[:-1], postgres.tenant_url(database)
+    )
     wait_until(
         lambda: dict(postgres.query("select id, document from users", database)) == expected,
         timeout_s=TIMEOUT_S,
         what="the table to equal its collection",
     )
+    if has_views:
+        _check_views(query)
     assert "ERROR" not in sink.said
+
+
+def _check_views(query):
+    """Check that the views get typed rows and new columns, and have every change."""
+    wait_until(
+        lambda: query(
+            "select from pg_views where viewname = 'users' and definition ~ 'name.*mnc_typed_'"
+        ),
+        timeout_s=TIMEOUT_S,
+        what="the new column",
+    )
+    assert sorted(query("select _seq from mine")) == sorted(query("select seq from users"))
+    assert query("select name from analytics.users where _id = 1") == [("Ada",)]
+    assert query("select _row_id, value from analytics.users__tags order by 1") == [
+        ("1/0", "a"),
+        ("1/1", "b"),
+    ]
 
 
 def _check_instances(installation, group):

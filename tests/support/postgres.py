@@ -97,8 +97,13 @@ class Postgres:
 
 @contextmanager
 def running_postgres():
-    """Run a new server. Skips the test if Postgres isn't installed."""
+    """Run a new server. Skips the test if Postgres isn't installed.
+
+    MNC_TEST_POSTGRES can name the program `postgres` of another version.
+    """
     programs = sorted(Path("/usr/lib/postgresql").glob("*/bin/postgres"))
+    if chosen := os.environ.get("MNC_TEST_POSTGRES"):
+        programs = [Path(chosen)]
     if not programs:
         skip_or_fail("postgres isn't installed")
     with tempfile.TemporaryDirectory(prefix="mnc-postgres-") as folder:

@@ -45,6 +45,12 @@ class _Collector:
         )
         yield self._of_written_tables(
             GaugeMetricFamily,
+            "mnc_postgres_views_lag_seconds",
+            "The age of the time at which the views had every value of the table; NaN without any.",
+            lambda it: it.views_lag_s,
+        )
+        yield self._of_written_tables(
+            GaugeMetricFamily,
             "mnc_postgres_table_complete",
             "0 if the table is known to need a snapshot.",
             lambda it: it.progress is not None and it.progress.complete is not False,

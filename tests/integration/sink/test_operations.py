@@ -116,25 +116,6 @@ def test_the_last_sink_release_and_the_current_version_can_take_over_each_others
     assert world.query("""select count(*) from "Team B's 100%".users""") == [(4,)]
 
 
-def test_the_views_survive_a_rollback_and_catch_up_after_the_next_upgrade(make_world):
-    """The last release writes to a table that has views, statistics and the index for `_id`."""
-    world, old_env = make_world(NATS_PAYLOAD="event"), released_version(LAST_RELEASE)
-    world.users.insert_one({"_id": 0, "address": {"city": "Bern"}})
-    world.deployment.start_ready()
-    new = world.sink("users", "--view-schema=analytics")
-    world.wait_for_rows("select count(*) from pg_indexes where indexname ~ '^mnc_id_'", [(1,)])
-    assert new.exit_code(signal.SIGTERM) == 0
-    old = world.sink("users", **old_env)
-    world.users.insert_one({"_id": 1, "address": {"city": "Rome"}, "tags": ["a"]})
-    world.wait_for_rows("select max(address__city) from analytics.users", [("Rome",)])
-    assert world.sink("users", "--verify", **old_env).exit_code() == 0
-    assert old.exit_code(signal.SIGTERM) == 0
-    assert "WARNING" not in old.said
-    assert "ERROR" not in old.said
-    world.sink("users", "--view-schema=analytics")
-    world.wait_for_rows("select _parent_id, value from analytics.users__tags", [(1, "a")])
-
-
 def test_the_last_sink_release_and_the_current_version_finish_each_others_snapshots(make_world):
     """The Postgres sink is killed halfway through a snapshot, and another version takes over.
 

@@ -69,7 +69,7 @@ def _order(rng, products):
 
 
 def test_five_reports_equal_mongodbs_aggregations_after_a_takeover_and_a_replacement(make_world):
-    """An analyst's own view survives both, and the planner gets statistics and an index."""
+    """An analyst's own view survives both."""
     world, rng = make_world(collections=["orders", "products"], NATS_PAYLOAD="event"), Random(0)
     db, arguments = world.deployment.db, ("orders", "products", "--view-schema=analytics")
     products = [{"category": {"name": f"c{it % 3}"}} for it in range(9)]
@@ -105,8 +105,5 @@ def test_five_reports_equal_mongodbs_aggregations_after_a_takeover_and_a_replace
         assert len(expected) > 1
         assert dict(world.query(report)) == expected, report
     assert world.query("table mine") == world.query("select sum(total) from orders")
-    tuned = """select count(*) > 5, exists (select from pg_indexes where indexname ~ '^mnc_id_')
-    from pg_stats_ext_exprs where tablename = 'orders'"""
-    world.wait_for_rows(tuned, [(True, True)])
     assert world.sink("orders", "--verify", "--schema=public").exit_code() == 0
     assert "ERROR" not in first.said + standby.said

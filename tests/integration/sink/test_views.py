@@ -5,6 +5,7 @@ import json
 import subprocess
 from datetime import UTC, datetime
 from decimal import Decimal
+from pathlib import Path
 from uuid import UUID, uuid4
 
 import bson
@@ -368,6 +369,28 @@ def test_a_view_has_statistics_for_its_most_frequent_fields(view_of):
     query = "explain (format json) select from users_view where status = 'paid'"
     assert connection.execute(query).fetchone()[0][0]["Plan"]["Plan Rows"] > 150
     assert connection.execute("select count(*) from pg_statistic_ext").fetchone() == (50,)
+
+
+def test_statistics_on_large_documents_do_not_make_analyze_keep_them_in_memory(view_of):
+    """They replace those of the last release, and an existing index on a field still applies."""
+    document = {"body": "some words" * 3000, "status": "live", "user": "ada", "price": 1.5}
+    connection = view_of([])
+    connection.execute("drop view users_view")
+    fill = "insert into users select it, %s from generate_series(1, 1000) as it"
+    connection.execute(fill, [json.dumps(document)])
+    _run_view(connection, **released_version(LAST_RELEASE))
+    connection.execute("create index on users (mnc_text(document -> 'user'))")
+    _run_view(connection)
+    with psycopg.connect(f"{connection.info.dsn} password=secret", autocommit=True) as other:
+        status = Path(f"/proc/{other.info.backend_pid}/status")
+        other.execute("analyze users")
+        assert int(status.read_text().partition("VmHWM:")[2].split()[0]) < 80_000  # in kB
+    query = "explain (format json) select from users_view where status = 'live'"
+    assert connection.execute(query).fetchone()[0][0]["Plan"]["Plan Rows"] > 900
+    plan = connection.execute("explain select from users_view where \"user\" = 'bob'").fetchall()
+    assert "Index Cond" in str(plan)
+    assert _rows(connection)[0] == document | {"_id": None}
+    _run_view(connection, **released_version(LAST_RELEASE))
 
 
 @pytest.mark.parametrize("key", [ObjectId(), *variants(-7, Binary.from_uuid(UUID(int=7)))])

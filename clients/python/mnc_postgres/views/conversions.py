@@ -103,6 +103,13 @@ end"""
 """Postgres doesn't inline an immutable function that casts to `timestamptz`, and calls PL/pgSQL
 faster than SQL. Checking the bytes of a usual time is several times as fast as `_TIMESTAMP`."""
 
+WRAPPERS: Final = (
+    "{$oid,$date,$numberInt,$numberLong,$numberDouble,$numberDecimal,$binary,$type,$uuid,$symbol,"
+    "$regularExpression,$regex,$options,$timestamp,$minKey,$maxKey,$code,$scope,$dbPointer,"
+    "$undefined}"
+)
+"""The keys of the objects that stand for one value in Extended JSON."""
+
 FORM: Final = f"""case jsonb_typeof(value)
     when 'string' then case
         when {_TEXT} ~ '{_TIMESTAMP}' then 'date_text'
@@ -154,6 +161,22 @@ strings don't qualify, because the collection's next one may have an escaped cha
 def function_name(schema: str, kind: str) -> str:
     """Return the quoted name of a conversion."""
     return quoted(schema, f"mnc_{kind}")
+
+
+def create_field_functions(schema: str) -> str:
+    """Return the statements for functions such as `mnc_text_of(document, field)`.
+
+    ANALYZE keeps each document that the expression of a statistic has decompressed, until it ends.
+    A PL/pgSQL function frees the document.
+    """
+    return "".join(
+        f"create or replace function {function_name(schema, f'{kind}_of')}"
+        f"(document jsonb, field text) returns {kind.removeprefix('any_')}\n"
+        "language plpgsql strict immutable parallel safe as $mnc$\n"
+        f"declare value jsonb := document -> field;\n"
+        f"begin return {function_name(schema, kind)}(value); end\n$mnc$;\n"
+        for kind in FUNCTION_KINDS
+    )
 
 
 def create_functions(schema: str) -> str:

@@ -18,8 +18,14 @@ from mnc_postgres.errors import SetupError
 from mnc_postgres.pool import Connection, fetch
 from mnc_postgres.schema import Layout, columns_of, shortened
 from mnc_postgres.views.catalog import options_of
-from mnc_postgres.views.census import key_kinds
-from mnc_postgres.views.conversions import FORM, FROM_KEY, KEPT_FORMS, function_name
+from mnc_postgres.views.conversions import (
+    FORM,
+    FROM_KEY,
+    HAS_KEY,
+    KEPT_FORMS,
+    create_field_functions,
+    function_name,
+)
 from mnc_postgres.views.plan import MAX_COLUMNS, lossless_kind, names_for
 from mnc_postgres.views.quoting import do, literal, quoted
 from mnc_postgres.views.stored_columns import MAX_STORED, store_conversions, stored_name
@@ -74,27 +80,77 @@ async def create_view(connection: Connection, layout: Layout, *, stores: bool | 
             _log.warning("%s: the column %r %s", table, name, warning)
     values = {name: _conversion(layout, column) for name, column in columns.items()}
     by_frequency = sorted(columns, key=lambda it: -columns[it].forms.total())
-    converted = [
-        values[name]
+    converted = {
+        name: values[name]
         for name in by_frequency
         if name != "_id" and columns[name].kind != "jsonb" and not columns[name].stored_as
-    ]
+    }
+    slow, functions = _choose_stored(layout, columns.values(), adds=stores), ""
+    if is_large := await _has_large_documents(connection, layout):
+        functions, indexes = (
+            create_field_functions(layout.names.schema),
+            await _indexes(connection, layout),
+        )
+        skipped = {*slow[1], *await _large_fields(connection, layout)}
+        # An index, a generated column and `_renamed_fields` all need the plain conversion.
+        converted = {
+            name: _conversion(layout, columns[name], of_field=True)
+            for name in converted
+            if name == columns[name].field and name not in skipped
+            if columns[name].printed_value not in indexes
+        }
+        for name, call in converted.items():
+            values[name] = _in_place_of(values[name], call)
     from_key = await _from_key(connection, layout, columns["_id"])
     index = create_index(
         layout.names, from_key or values["_id"], replaces=from_key and values["_id"]
     )
     if from_key:
-        # Postgres removes the second branch. `_check_unedited` looks for it.
-        values["_id"] = f"case when true then {from_key} else {values['_id']} end"
+        values["_id"] = _in_place_of(values["_id"], from_key)
     select = ",\n    ".join(f"{value} as {quoted(name)}" for name, value in values.items())
     # Two statements, so that the view keeps its stored columns if new ones can't be added.
-    slow = filter(None, _choose_stored(layout, columns.values(), adds=stores))
-    store = "".join(do(store_conversions(layout.names, view, it)) + "\n" for it in slow)
+    store = "".join(do(store_conversions(layout.names, view, it)) + "\n" for it in slow if it)
+    statistics = create_statistics(layout.names, converted.values(), only_of_fields=is_large)
     return (
-        f"create or replace view {view}{await options_of(connection, view)} as\n"
+        f"{functions}create or replace view {view}{await options_of(connection, view)} as\n"
         f"select\n    {select}\nfrom {rows}\nwhere document is not null;\n\n"
-        f"{store}{index}{create_statistics(layout.names, converted, only_warns=True)}"
+        f"{store}{index}{statistics}"
     )
+
+
+def _in_place_of(conversion: str, equivalent: str) -> str:
+    """Postgres removes the second branch, which `_check_unedited` looks for."""
+    return f"case when true then {equivalent} else {conversion} end"
+
+
+async def _has_large_documents(connection: Connection, layout: Layout) -> bool:
+    """Return whether ANALYZE would decompress more than 6 MB in its sample of 30,000 rows."""
+    query = """
+    select avg(case when bytes > 2000 then bytes else 0 end) > 200
+    from (select pg_column_size(document #> '{{}}') as bytes from {rows} offset 0) as sizes
+    """
+    return await fetch(connection, layout.names.fill(query)) == [(True,)]
+
+
+async def _large_fields(connection: Connection, layout: Layout) -> list[str]:
+    """Return the fields whose values alone would take much memory in ANALYZE."""
+    query = """
+    select key from (select document from {rows}) as documents, jsonb_each(document)
+    group by key having avg(pg_column_size(value)) > 500
+    """
+    return [field for (field,) in await fetch(connection, layout.names.fill(query))]
+
+
+async def _indexes(connection: Connection, layout: Layout) -> str:
+    """Return the definitions of the table's indexes."""
+    query = "select pg_get_indexdef(indexrelid) from pg_index where indrelid = to_regclass(%s)"
+    return " ".join(it for (it,) in await fetch(connection, query, layout.names.quoted["rows"]))
+
+
+async def has_view(connection: Connection, layout: Layout) -> bool:
+    """Return whether a table has a view with the name that `--view` gives it."""
+    view = await _view_name(connection, layout.names.schema, layout.names.table)
+    return bool(await columns_of(connection, view))
 
 
 async def expected_values(connection: Connection, layout: Layout) -> tuple[str, Mapping[str, int]]:
@@ -135,8 +191,14 @@ async def _from_key(connection: Connection, layout: Layout, column: _Column) -> 
     """Return the expression that reads `_id` from the table's key, if that has all ids so far."""
     if not column.forms or column.has_users_column or column.kind not in FROM_KEY:
         return None
-    rows = f"select id, document as value from {layout.names.fill('{rows}')}"
-    return FROM_KEY[column.kind] if column.kind in await key_kinds(connection, rows, {}) else None
+    cursor = await connection.execute(f"""
+    select from (
+        select id, document -> '_id' as value from {layout.names.quoted["rows"]}
+        where document is not null offset 0
+    ) as ids
+    where ({HAS_KEY[column.kind]}) is not true limit 1
+    """)
+    return None if cursor.rowcount else FROM_KEY[column.kind]
 
 
 async def _view_name(connection: Connection, schema: str, table: str) -> str:
@@ -288,12 +350,13 @@ async def _check_unedited(connection: Connection, view: str, columns: list[_Colu
         )
 
 
-def _conversion(layout: Layout, column: _Column) -> str:
+def _conversion(layout: Layout, column: _Column, *, of_field: bool = False) -> str:
     (field, kind, forms, stored_as), schema = column, layout.names.schema
     value = f"document -> {literal(field)}"
     if kind == "jsonb":
         return f"nullif({value}, 'null')"
-    call = f"{function_name(schema, kind)}({value})"
+    suffix, arguments = ("_of", f"document, {literal(field)}") if of_field else ("", value)
+    call = f"{function_name(schema, kind + suffix)}({arguments})"
     if kind == "text" and (_count_others(forms, kind) or not forms):
-        return f"coalesce({call}, {function_name(schema, 'any_text')}({value}))"
+        return f"coalesce({call}, {function_name(schema, 'any_text' + suffix)}({arguments}))"
     return quoted(stored_as) if stored_as and column.has_users_column else call

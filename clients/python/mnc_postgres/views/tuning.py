@@ -1,4 +1,4 @@
-"""The statistics and the index with which Postgres plans reports on the views well.
+"""The statistics and the index with which Postgres plans reports on the views of `--view` well.
 
 Without statistics, Postgres expects each condition on a converted field to keep 0.5 % of the rows,
 and then joins by comparing every row with every other.
@@ -19,7 +19,7 @@ MAX_STATISTICS: Final = 50
 _STATISTICS: Final = """declare
     it record; is_new boolean := false;
 begin
-    if current_setting('server_version_num')::int < 140000 then return; end if;
+    if current_setting('server_version_num')::int < 140000 then return; end if;{removal}
     for it in select * from (values
         {statistics}
     ) as wanted (name, expression) loop
@@ -34,6 +34,23 @@ begin
     if is_new then execute 'analyze ' || {rows}; end if;{handler}
 end"""
 
+_REMOVE_PLAIN: Final = """
+    for it in select stxnamespace::regnamespace as home, stxname from pg_statistic_ext
+        where stxrelid = {rows}::regclass and stxname ~ '^mnc_statistics_'
+            and strpos(pg_get_statisticsobjdef(oid), '_of(document, ') = 0
+    loop
+        execute format('drop statistics %s.%I', it.home, it.stxname);
+    end loop;"""
+
+_REMOVALS: Final = """
+select format('drop statistics %%s.%%I', stxnamespace::regnamespace, stxname) from pg_statistic_ext
+where stxrelid = to_regclass(%s) and stxname ~ '^mnc_statistics_' and pg_has_role(stxowner, 'usage')
+union all
+select format('drop index %%s', indexrelid::regclass)
+from pg_index join pg_class on pg_class.oid = indexrelid
+where indrelid = to_regclass(%s) and relname ~ '^mnc_id_' and pg_has_role(relowner, 'usage')
+"""
+
 _UNLESS_OWNER: Final = "\nexception when insufficient_privilege then\n    raise warning '%', {};"
 
 
@@ -41,10 +58,10 @@ def _name(prefix: str, names: Names, expression: str, *, digits: int) -> str:
     return shortened(f"{prefix}_{sha256(expression.encode()).hexdigest()[:digits]}_{names.table}")
 
 
-def create_statistics(names: Names, expressions: Iterable[str], *, only_warns: bool) -> str:
+def create_statistics(names: Names, expressions: Iterable[str], *, only_of_fields: bool) -> str:
     """Return the statement that adds statistics for the first expressions, if there are any.
 
-    With `only_warns`, it doesn't fail for a user who doesn't own the table.
+    With `only_of_fields`, it drops those that don't call `conversions.create_field_functions`.
     """
     rows = names.quoted["rows"]
     statistics = ",\n        ".join(
@@ -57,7 +74,8 @@ def create_statistics(names: Names, expressions: Iterable[str], *, only_warns: b
         limit=MAX_STATISTICS,
         rows=literal(rows),
         schema=literal(quoted(names.schema)),
-        handler=_UNLESS_OWNER.format(literal(warning)) if only_warns else "",
+        handler=_UNLESS_OWNER.format(literal(warning)),
+        removal=_REMOVE_PLAIN.format(rows=literal(rows)) if only_of_fields else "",
     )
     return do(block) if statistics else ""
 
@@ -82,12 +100,12 @@ def create_index(names: Names, expression: str, *, replaces: str | None) -> str:
     )
 
 
-async def build_index(connection: Connection, names: Names, expression: str) -> None:
-    """Index `_id` while the sink keeps writing. This waits for all reports that are running."""
-    name, definition = _index(names, expression)
-    query = "select indisvalid from pg_index where indexrelid = to_regclass(%s)"
-    found = await fetch(connection, query, quoted(names.schema, name))
-    if found == [(False,)]:  # an earlier attempt was interrupted
-        await connection.execute(f"drop index concurrently {quoted(names.schema, name)}")
-    if found != [(True,)]:
-        await connection.execute(f"create index concurrently {definition}")
+async def remove_tuning(connection: Connection, names: Names) -> None:
+    """Drop a table's statistics and its index for `_id`, which typed rows don't need.
+
+    The sink of mnc 0.7.0 creates them for `--view-schema`. Raises LockNotAvailable.
+    """
+    for (statement,) in await fetch(connection, _REMOVALS, *[names.quoted["rows"]] * 2):
+        async with connection.transaction():
+            await connection.execute("set local lock_timeout = '10ms'")
+            await connection.execute(statement)
