@@ -11,7 +11,14 @@ from uuid import UUID
 from bson import Binary, Int64, ObjectId
 from bson.binary import UUID_SUBTYPE
 
-from generate import change_vectors, layout_vectors, order_vectors, report_vectors, stored_vectors
+from generate import (
+    change_vectors,
+    layout_vectors,
+    order_vectors,
+    report_vectors,
+    stored_vectors,
+    subset_vectors,
+)
 from generate.audit_scenarios import records
 from generate.worker_model import scenarios as worker_scenarios
 from mnc.encode.bson_json import to_extended_json
@@ -83,6 +90,8 @@ def files() -> Mapping[Path, str]:
     vectors = {"ids": [*_ids()], "payloads": payloads, "errors": errors, "audits": [*records()]}
     vectors["changes"] = [*change_vectors.records()]
     vectors["stored"] = [*stored_vectors.records()]
+    vectors["lines"] = [*change_vectors.lines()]
+    vectors["subsets"] = [*subset_vectors.records()]
     vectors["layouts"] = [*layout_vectors.records()]
     vectors["orders"] = [*order_vectors.records()]
     vectors["reports"] = [*report_vectors.records()]

@@ -26,6 +26,7 @@ func detached(change Change, m *message) Change {
 func deepCopy(change Change, m *message) Change {
 	change.Document, change.PreviousDocument = bytes.Clone(change.Document), bytes.Clone(change.PreviousDocument)
 	change.UpdatedFields, change.RemovedFields = maps.Clone(change.UpdatedFields), slices.Clone(change.RemovedFields)
+	change.TruncatedArrays = maps.Clone(change.TruncatedArrays)
 	for path, value := range change.UpdatedFields {
 		change.UpdatedFields[path] = bytes.Clone(value)
 	}

@@ -31,6 +31,7 @@ export function copyChange(change, message) {
   if ("updatedFields" in copy) {
     copy.updatedFields = copyJson(copy.updatedFields);
     copy.removedFields = copyJson(copy.removedFields);
+    copy.truncatedArrays = copyJson(copy.truncatedArrays);
   }
   copy.message = copyMessage(message);
   return /** @type {DeliveredChange} */ (copy);

@@ -70,12 +70,12 @@ import { WorkerState } from "./state.mjs";
  * @param {WorkOptions<any> & Partial<BatchOptions>} [options]
  */
 export async function work(connection, stream, collection, name, handler, options = {}) {
-  const state = options.state ?? new WorkerState();
+  const state = options?.state ?? new WorkerState();
   state.phase = "starting";
   state.error = undefined;
   try {
     checkStreamName(stream);
-    const checked = new Options(collection, name, handler, options);
+    const checked = new Options(collection, name, handler, options, [...arguments].slice(6));
     /** @type {Replica | undefined} */
     let replica;
     do {

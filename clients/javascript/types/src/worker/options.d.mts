@@ -38,8 +38,9 @@ export class Options {
      * @param {string} name
      * @param {(argument: any, signal?: AbortSignal) => unknown} handler
      * @param {WorkOptions<any> & Partial<BatchOptions>} given
+     * @param {unknown[]} surplus The arguments of `work` after the options.
      */
-    constructor(collection: string | readonly string[], name: string, handler: (argument: any, signal?: AbortSignal) => unknown, given: WorkOptions<any> & Partial<BatchOptions>);
+    constructor(collection: string | readonly string[], name: string, handler: (argument: any, signal?: AbortSignal) => unknown, given: WorkOptions<any> & Partial<BatchOptions>, surplus?: unknown[]);
     name: string;
     handler: (argument: any, signal?: AbortSignal) => unknown;
     selection: Selection;
