@@ -214,8 +214,11 @@ def test_every_row_has_its_customers_current_name_despite_concurrent_handlers(sh
             it["_id"]: (it["total"], it["customerName"]) for it in shop.db.rows.find()
         }
 
+    racing = customers.insert_one({"name": "outdated"}).inserted_id  # see race.ts
     write()
     _wait(is_joined, what="the rows")
+    orders.insert_one({"customer": racing, "total": 0})
+    _wait(lambda: customers.find_one({"name": "current"}), what="the race")
     shop.restart_nats(is_crash=False)
     write()
     _wait(is_joined, what="the rows after the restart")

@@ -3,6 +3,7 @@ import { createServer } from "node:http";
 import type { AddressInfo } from "node:net";
 import { connect } from "@nats-io/transport-node";
 import mongoose, { Types } from "mongoose";
+import "./race.ts"; // before the models
 import { auditAccounts, deleteAccount, setBalance } from "./audit.ts";
 import { feed, findProduct, followProducts } from "./cache.ts";
 import { joinOrders } from "./join.ts";
