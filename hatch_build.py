@@ -1,7 +1,7 @@
-"""Add the manual, and compile the optional extension module if this machine has a compiler.
+"""Add the manual and the NATS login to the wheel, and compile the optional extension module.
 
-Without one, the package works as well, but more slowly. MNC_BUILD_PURE=1 leaves the module out of a
-wheel on purpose; HATCH_BUILD_NO_HOOKS=1 would leave out the manual too.
+Without a compiler, the package works as well, but more slowly. MNC_BUILD_PURE=1 leaves the module
+out of a wheel on purpose; HATCH_BUILD_NO_HOOKS=1 would leave out everything else too.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from typing import Any
 
 from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 
+_NATS_LOGIN = "clients/python/mnc_nats_login"
 _SOURCE = "src/mnc/encode/_transcoder.c"
 _MODULE = "mnc/encode/_transcoder.abi3.so"
 _FLAGS = (
@@ -40,6 +41,8 @@ class CompilingHook(BuildHookInterface):
         if version == "editable":
             self._compile(root / "src" / _MODULE)
             return
+        # Not through the symbolic link in src/, which pip doesn't restore from a ZIP archive.
+        build_data["force_include"][str(root / _NATS_LOGIN)] = "mnc/nats_login"
         # For the web UI's links to runbooks.
         for page in (*root.glob("docs/*.md"), *root.glob("docs/*.png")):
             build_data["force_include"][str(page)] = f"mnc/docs/{page.name}"

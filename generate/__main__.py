@@ -6,7 +6,7 @@ from pathlib import Path
 
 import click
 
-from generate import client_types, client_vectors, helm_chart, manual, sink_copies
+from generate import client_types, client_vectors, helm_chart, manual
 from generate.monitoring import files as monitoring
 from generate.programs import GeneratorError, put_on_path
 
@@ -16,7 +16,6 @@ GENERATORS: Mapping[str, Callable[[], Mapping[Path, str]]] = {
     "monitoring": monitoring.files,
     "vectors": client_vectors.files,
     "types": client_types.files,
-    "sink": sink_copies.files,
 }
 
 

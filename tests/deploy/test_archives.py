@@ -66,6 +66,14 @@ def test_the_sdist_and_the_wheel_contain_exactly_the_expected_files(dist, wheel)
         assert _MODULE in names
 
 
+def test_the_clients_wheel_shares_no_file_with_the_connectors(wheel, tmp_path):
+    """Both have the NATS login, yet either can be uninstalled from a common environment."""
+    _build(ROOT / "clients" / "python", tmp_path, "--target", "wheel")
+    with zipfile.ZipFile(wheel) as connector, zipfile.ZipFile(*tmp_path.glob("*.whl")) as client:
+        assert set(connector.namelist()).isdisjoint(client.namelist())
+        assert connector.read("mnc/nats_login/urls.py") == client.read("mnc_nats_login/urls.py")
+
+
 def test_the_wheel_builds_without_a_c_compiler(tmp_path, monkeypatch):
     """The result is a pure Python wheel, which installs on every platform."""
     monkeypatch.setenv("PATH", str(tmp_path))
@@ -149,4 +157,5 @@ def _tracked():
     listed = _run(
         *("git", "ls-files", "-z", "--cached", "--others", "--exclude-standard"), cwd=ROOT
     )
-    return [name for name in listed.split("\0") if name and (ROOT / name).is_file()]
+    linked = [str(path.relative_to(ROOT)) for path in ROOT.glob("src/mnc/nats_login/*.py")]
+    return [name for name in listed.split("\0") if name and (ROOT / name).is_file()] + linked

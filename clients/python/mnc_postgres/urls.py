@@ -1,4 +1,4 @@
-"""Parse the URLs of Postgres and NATS, without ever printing a part of a password.
+"""Parse the URL of Postgres, without ever printing a part of a password.
 
 A parser ends the credentials at an unescaped `/`, and libpq also at the first `@`. The rest of the
 password then becomes a host, a port or a database, which is sent to DNS and quoted in errors. Such
@@ -6,11 +6,10 @@ a URL has another `@` further on, and is rejected here.
 """
 
 import re
-from collections.abc import Sequence
 from typing import Any, Final
-from urllib.parse import SplitResult, urlsplit
 
 import psycopg
+from mnc_nats_login.urls import hint_after_rejection as hint_after_rejection  # noqa: PLC0414
 from psycopg.conninfo import conninfo_to_dict
 
 from mnc_postgres.errors import LoginError
@@ -41,7 +40,8 @@ def parse_postgres_url(url: str) -> dict[str, Any]:
     else:
         if is_valid and _PORTS.fullmatch(str(options.get("port", ""))):
             return options
-    raise _invalid("Postgres", "postgresql://user:password@host/database", url)
+    problem = "the Postgres URL is invalid; write it as postgresql://user:password@host/database"
+    raise LoginError(f"{problem}; {_PERCENT_ENCODE}" if "@" in url else problem)
 
 
 def _unknown_option(url: str) -> str | None:
@@ -58,38 +58,3 @@ def _unknown_option(url: str) -> str | None:
         except psycopg.ProgrammingError:
             return name
     return None
-
-
-def parse_nats_urls(urls: str) -> Sequence[SplitResult]:
-    """Split URLs at commas, and add a missing `nats://`. Raises LoginError."""
-    texts = [each.strip() for each in urls.split(",") if each.strip()]
-    try:
-        parts = [urlsplit(text if "://" in text else f"nats://{text}") for text in texts]
-        is_valid = bool(parts) and all(map(_is_nats_url, parts))
-    except ValueError:
-        is_valid = False
-    if not is_valid:
-        raise _invalid("NATS", "nats://user:password@host:4222", urls)
-    schemes = {each.scheme for each in parts}
-    if not (schemes <= {"nats", "tls"} or schemes <= {"ws", "wss"}):
-        raise LoginError(
-            "either all NATS URLs must begin with nats:// or tls://, or all with ws:// or wss://"
-        )
-    return parts
-
-
-def _is_nats_url(url: SplitResult) -> bool:
-    # The proxy of a WebSocket may need a parameter with an `@` in its value.
-    query = url.query.partition("=")[0] if url.scheme.startswith("ws") else url.query
-    return bool(url.hostname) and url.port != 0 and "@" not in url.path + query + url.fragment
-
-
-def _invalid(server: str, example: str, url: str) -> LoginError:
-    problem = f"the {server} URL is invalid; write it as {example}"
-    return LoginError(f"{problem}; {_PERCENT_ENCODE}" if "@" in url else problem)
-
-
-def hint_after_rejection(url: str) -> str:
-    """Return what to add to the error about a rejected login, if decoding may have caused it."""
-    has_escape = "%" in url.rpartition("@")[0]
-    return "; if the password itself contains a %, percent-encode it as %25" if has_escape else ""

@@ -63,7 +63,6 @@ from mnc.nats.connection.failures import (
 )
 from mnc.nats.connection.session import NatsSession
 from mnc.nats.connection.stream_api import REFUSED, StreamApi
-from mnc.nats.connection.transports import WEBSOCKET_PORTS
 from mnc.nats.markers.exposed_consumers import exposure_of, is_exposed
 from mnc.nats.markers.position_markers import last_positions
 from mnc.nats.read.durable_consumers import ConsumerLister, ListedConsumer
@@ -82,6 +81,7 @@ from mnc.nats.setup.stream_plan import (
     plan_stream,
 )
 from mnc.nats.setup.survey import Survey
+from mnc.nats_login.urls import WEBSOCKET_PORTS
 from mnc.position.model import BucketGeneration, StreamPosition
 from mnc.problems import Kind
 from mnc.workers.cut_off import CutOffSearch, StreamRecord

@@ -6,9 +6,9 @@ from typing import Annotated
 from pydantic import BaseModel, ConfigDict, Field, SecretStr, ValidationInfo, field_validator
 
 from mnc.config.collection import Allowed
-from mnc.config.credentials import nats_servers, split_nats_login
-from mnc.config.nkeys import check_user_seed
 from mnc.errors import ConfigError
+from mnc.nats_login.nkeys import check_user_seed
+from mnc.nats_login.urls import nats_servers, split_nats_login
 
 _SUBJECT_PART = r"[^\s.*>]+"
 """A token of a subject."""

@@ -54,7 +54,7 @@ class OpenTelemetryTracing(Tracing):
         """Configure the SDK with its standard variables. An invalid value may raise any error."""
         for name in _REPEATING:
             logging.getLogger(name).setLevel(logging.CRITICAL)
-        # Verify the collector like `mnc.tls`. The exporter has no option for a TLS context.
+        # Verify the collector like `client_context`. The exporter takes no TLS context.
         vars(ssl_)["VERIFY_X509_STRICT"] = 0
         named = {"service.name": "mnc", "service.version": __version__}
         resource = Resource.create({**named, **OTELResourceDetector().detect().attributes})

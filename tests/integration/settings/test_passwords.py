@@ -31,7 +31,7 @@ _TABLE = {
     "%": {"NATS"},
     "#": {"MongoDB", "Postgres"},
     "?": {"Postgres"},
-    " ": {"MongoDB", "sink's NATS"},
+    " ": {"MongoDB", "NATS"},
     "%41": set(),  # a valid escape, so the server gets another password
     "%ab": set(),  # an escape that isn't UTF-8
 }
@@ -138,7 +138,7 @@ def test_the_sink_logs_in_or_says_to_encode_the_password(settings, start_process
     """After both logins, `--verify` finds that there is no table."""
     sink = start_process([*SINK, "users", "--verify"], settings)
     assert sink.exit_code() == 1
-    must_log_in = not _TABLE[sign].isdisjoint({server, f"sink's {server}"})
+    must_log_in = server in _TABLE[sign]
     _judge(sink.said, has_logged_in="there is no table" in sink.said, must_log_in=must_log_in)
 
 

@@ -38,6 +38,9 @@ _TABLE = {
     ),
     "wss://": ({_URL: "wss://localhost:{ws_port}/nats"}, None, "guest with TLS"),
     "wss:// and a name": ({_URL: "wss://127.0.0.1:{ws_port}"} | _NAMED, None, "guest with TLS"),
+    "wss:// and a query": ({_URL: "wss://localhost:{ws_port}/a b?c=d@e"}, None, "guest with TLS"),
+    "ws:// and a name": ({_URL: "ws://127.0.0.1:{ws_port}"} | _NAMED, None, "guest with TLS"),
+    "two logins": ({_URL: "ann:p%40ss@localhost:{port},guest:g@127.0.0.1:{port}"}, None, "ann"),
     "a context": (
         {},
         {"url": "localhost:{port}", "user": "ann", "password": "p@ss", "ca": "file://{ca}"},
@@ -46,6 +49,11 @@ _TABLE = {
     "a context with a seed": (_PLAIN, {"url": "127.0.0.1:1", "nkey": "{seed}"}, "{nkey}"),
     "a user beside a context": (_PLAIN | _ANN, {"nkey": "{seed}"}, "ann"),
     "a user beside a context's URL": (_ANN, {"url": "nats://guest:g@127.0.0.1:{port}"}, "ann"),
+    "a context beside a query with an @": (
+        {_URL: "wss://localhost:{ws_port}/?c=d@e"},
+        {"user": "ann", "password": "p@ss"},
+        "ann with TLS",
+    ),
     "a context with a proxy": (_PLAIN, {"socks_proxy": "127.0.0.1:1"}, "rejected"),
     "a missing authority": (_PLAIN | {"NATS_TLS_CA_FILE": "{ca}.missing"}, None, "rejected"),
 }
@@ -129,5 +137,5 @@ def test_mnc_and_the_sink_interpret_the_nats_connection_settings_in_the_same_way
 
 
 def test_the_sink_rejects_a_huge_secret_file_without_reading_it():
-    with pytest.raises(LoginError, match="NATS_TOKEN_FILE: its file is larger than 64 MiB"):
+    with pytest.raises(LoginError, match="the file '/dev/zero' is larger than 64 MiB"):
         read_secret({"NATS_TOKEN_FILE": "/dev/zero"}, "NATS_TOKEN")

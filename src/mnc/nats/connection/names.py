@@ -9,9 +9,8 @@ from urllib.parse import urlsplit
 import trio
 
 from mnc import name_lookup
-from mnc.config.credentials import split_nats_login
 from mnc.nats.connection.newer_pythons import trio_asyncio
-from mnc.nats.connection.transports import WEBSOCKET_PORTS
+from mnc.nats_login.urls import WEBSOCKET_PORTS, split_nats_login
 
 NO_DNS: Final = (
     "DNS doesn't answer, so the host of NATS_SERVER_URL can't be looked up: check this machine's "

@@ -1,5 +1,7 @@
 """TLS and login settings become nats-py options, and their files are validated first."""
 
+from pathlib import Path
+
 import pytest
 from cryptography.hazmat.primitives import serialization
 from pydantic import SecretStr
@@ -7,7 +9,7 @@ from tests.support.credentials import Authority, Certificates, Operator
 
 from mnc.config import NatsSecurity
 from mnc.errors import ConfigError
-from mnc.nats.connection.security import connect_options, demands_tls, login_in_use
+from mnc.nats.connection.security import connect_options, login_in_use
 from mnc.nats.connection.session import NatsSession
 
 _SERVERS = ["nats://h"]
@@ -52,9 +54,14 @@ def test_credentials_in_a_server_url_are_passed_to_nats_py_as_separate_options()
         (["nats://h"], NatsSecurity(nats_tls_handshake_first=True), True),
     ],
 )
-def test_any_tls_setting_or_tls_url_makes_tls_mandatory(servers, security, demanded):
+def test_any_tls_setting_or_tls_url_makes_tls_mandatory(
+    servers, security, demanded, authority, monkeypatch
+):
     """A user name and password alone still allow an unencrypted connection."""
-    assert demands_tls(servers, security) is demanded
+    paths = authority.issue("mnc@mnc.test")
+    monkeypatch.chdir(paths.cert.parent)
+    Path("x").write_text(paths.cert.read_text() + paths.key.read_text())
+    assert ("tls" in connect_options(servers, security)) is demanded
 
 
 @pytest.mark.parametrize(
