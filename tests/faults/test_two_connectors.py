@@ -57,10 +57,14 @@ def test_a_second_connector_yields_to_the_last_release(deploy, start_own_nats):
     """That release knows no challenges, but answers one. It isn't disturbed by it, either."""
     deployment = deploy(collections=("users",))
     first = deployment.start_ready(**released_version(LAST_RELEASE))
-    second = deployment.start(NATS_SERVER_URL=start_own_nats().url)
+    other_nats = {"NATS_SERVER_URL": start_own_nats().url}
+    second = deployment.start(**other_nats)
     with deployment.writer(seed=1, pause_s=0.2) as writer:
         second.wait_not_ready("this instance has stopped")
     deployment.finish(writer.events)
     assert not second.log("stream.created")
     assert not first.log("positions.shared")
     assert not first.log("loss.recorded")
+    assert "another connector" not in deployment.run("check").stdout
+    deployment.settings |= other_nats
+    assert "another connector" in deployment.run("check").stdout

@@ -27,7 +27,7 @@ def test_each_command_exits_and_the_printed_setting_hides_the_field_in_backups(d
     path.write_text(f"{watched}{correction}\n{_SECTION}")
     deployment.start_ready()
     for stage in ("$merge", "$out"):
-        deployment.db.users.aggregate([{stage: stage[1:]}])
+        deployment.db.users.aggregate([{stage: "backup"}])
 
     wait_until(lambda: len(_subjects(deployment)) == 5, what="an insert, a rename and its snapshot")
     messages = read_messages(deployment.nats_url, deployment.stream)
