@@ -11,6 +11,7 @@ from typing import Final
 import structlog
 import trio
 
+from mnc.concurrency.ticks import sleep_to_tick
 from mnc.errors import NatsError, NatsUnavailableError, StreamMissingError
 from mnc.nats.buckets.large_payloads import MAX_REMOVED, JetStreamPayloadStore
 from mnc.nats.markers.released_markers import ReleasedMarkers
@@ -35,7 +36,7 @@ async def watch_for_data_loss(stream: JetStream) -> None:
     with suppress(NatsError):  # the stream looks again before this instance publishes
         await stream.look_for_removed_tail()
     while True:
-        await trio.sleep(_CHECK_EVERY_S)
+        await sleep_to_tick(_CHECK_EVERY_S)
         try:
             has_lost = await stream.has_lost_markers()
         except NatsError as error:
@@ -49,7 +50,7 @@ async def keep_renewing_markers(stream: JetStream) -> None:
     log = structlog.get_logger().bind(stream=stream.name)
     async with stream.noticing_consumers():
         while True:
-            await trio.sleep(1)
+            await sleep_to_tick(1)
             try:
                 await stream.renew_markers()
             except NatsError as error:  # the lanes report the cause when they have events
@@ -62,7 +63,7 @@ async def keep_renewing_release_markers(
 ) -> None:
     """Renew the release markers of the discoveries for `databases`."""
     while True:
-        await trio.sleep(_RENEW_RELEASE_MARKERS_EVERY_S)
+        await sleep_to_tick(_RENEW_RELEASE_MARKERS_EVERY_S)
         with suppress(NatsError):  # the next release reports the cause
             await markers.renew_release_markers(databases())
 

@@ -10,6 +10,7 @@ from trio_util import AsyncValue
 
 from mnc.concurrency.cached_answer import CachedAnswer
 from mnc.concurrency.fan_out import in_turns
+from mnc.concurrency.ticks import sleep_to_tick
 from mnc.config import Selections, Settings
 from mnc.encode.subject import decode_name, encode_name
 from mnc.errors import NatsError
@@ -56,7 +57,7 @@ class DeadLetterWatch:
     async def run(self) -> None:
         """Run until cancelled."""
         while True:
-            await trio.sleep(_INTERVAL_S)
+            await sleep_to_tick(_INTERVAL_S)
             await self.refresh()
 
     async def _count(self) -> bool:
