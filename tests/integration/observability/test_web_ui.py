@@ -139,6 +139,15 @@ def test_snapshots_and_rewinds_show_their_outcomes_and_can_be_cancelled(deploy, 
 
     tab.click("Pause")
     tab.sees("State: paused", within="#outcome")
+    tab.click("Snapshot")
+    tab.sees("snapshot waiting", within="#outcome")
+    tab.click("Cancel snapshot or rewind")
+    tab.sees("Requested the cancel", within="#actions")
+    tab.click("Rewind")
+    tab.sees("rewind waiting", within="#outcome")
+    tab.misses("cancel waiting", within="#outcome")
+    tab.click("Resume")
+    tab.sees("(2,000 changes)", within="#outcome")
     assert tab.overflowing("html, dialog") == []
 
 

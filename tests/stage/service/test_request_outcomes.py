@@ -107,9 +107,32 @@ async def test_requests_wait_while_a_collection_is_paused():
     async with running(world) as instance:
         assert await _shown(instance) == shown
         await requests.cancel(NAMESPACE)
-        assert (await _shown(instance))[-1] == ("cancel", "waiting", None)
+        assert await _shown(instance) == [("snapshot", "cancelled", reads)]
+        assert (await requests.state(NAMESPACE)).is_paused
         await requests.resume(NAMESPACE)
         assert await _shown(instance) == [("snapshot", "cancelled", reads)]
+        assert sum(it.operation == "read" for it in world.stream.events) == reads
+
+
+@pytest.mark.parametrize("has_begun", [False, True])
+@virtual_time
+async def test_a_cancel_during_a_pause_makes_room_for_the_next_request_at_once(has_begun):
+    """Like a rewind, a snapshot with a query is rejected while another one is in progress."""
+    world, requests = _world()
+    async with running(world) as instance:
+        if not has_begun:
+            await requests.pause(NAMESPACE)
+        await requests.snapshot(NAMESPACE, documents_per_s=10)
+        await trio.sleep(1)
+        await requests.pause(NAMESPACE)
+        await trio.sleep(1)
+        await requests.cancel(NAMESPACE)
+        assert await requests.snapshot(NAMESPACE, where=json.dumps({"_id": {"$in": [1, 2]}}))
+        reads = sum(it.operation == "read" for it in world.stream.events)
+        cancelled = ("snapshot", "cancelled", reads)
+        assert await _shown(instance) == [cancelled, ("snapshot", "waiting", None)]
+        await requests.resume(NAMESPACE)
+        assert await _shown(instance) == [("snapshot", "completed", 2)]
 
 
 @virtual_time
