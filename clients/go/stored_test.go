@@ -32,3 +32,30 @@ func TestAStoredChangeIsRestoredAndStoredAgainUnchanged(t *testing.T) {
 		t.Error("JSON without the message was restored")
 	}
 }
+
+func TestALineOfTailIsRestored(t *testing.T) {
+	type vector struct {
+		Line, Key, ID, Payload string
+		Action                 Action
+		Sequence               uint64
+		Truncated              map[string]int
+	}
+	for _, want := range readVectors[vector](t, "lines") {
+		c, err := RestoreChange([]byte(want.Line))
+		got := vector{want.Line, c.Key, c.ChangeID, string(c.Payload), c.Action, c.Sequence, c.TruncatedArrays}
+		if !reflect.DeepEqual(got, want) {
+			t.Errorf("got %v and the error %v, want %v", got, err, want)
+		}
+	}
+}
+
+func TestChangesForUnitTestsHaveGrowingIDs(t *testing.T) {
+	earlier := MakeChange("delete", "1")
+	for range 20 {
+		later := MakeChange("delete", "1")
+		if later.ChangeID <= earlier.ChangeID || later.Sequence <= earlier.Sequence {
+			t.Errorf("%s follows %s", later.ChangeID, earlier.ChangeID)
+		}
+		earlier = later
+	}
+}

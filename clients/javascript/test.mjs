@@ -2,13 +2,14 @@
 import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import { mock } from "node:test";
-import { read, restoreChange, toId, toKey, toToken } from "./mnc-client.mjs";
+import { follow, followChanges, makeChange, read, restoreChange, toId, toKey, toToken } from "./mnc-client.mjs";
 import { Audit } from "./src/audit.mjs";
 import { decodeEvent, toChange } from "./src/decoding.mjs";
 import { StreamState } from "./src/delivery.mjs";
 import { classify } from "./src/outage.mjs";
 import { formatPosition, parsePosition } from "./src/position.mjs";
 import { publicationIn } from "./src/publication.mjs";
+import { collectionEventFilters } from "./src/subsets.mjs";
 import { Calls } from "./src/worker/calls.mjs";
 import { Entry } from "./src/worker/entry.mjs";
 import { Ordering } from "./src/worker/ordering.mjs";
@@ -78,6 +79,28 @@ for (const { stored, document, headers } of vectors.stored) {
 }
 assert.match(warnings.calls[0].arguments[0], /updatedFields .* orders, .* NATS_PAYLOAD/);
 assert.throws(() => restoreChange({ document: {} }), /not a stored change/);
+
+for (const { line, ...expected } of vectors.lines) {
+  const { action, key, sequence, changeId: id, ...change } = restoreChange(line).toJSON();
+  const truncated = change.truncatedArrays ?? null;
+  assert.deepEqual({ action, key, sequence, id, payload: change.message.payload, truncated }, expected);
+}
+
+for (const { events, subject, isSubset, filters } of vectors.subsets) {
+  assert.deepEqual(collectionEventFilters(events, subject, isSubset), filters, subject);
+}
+
+// A misplaced offset would make a follower start at the oldest message.
+for (const misplaced of [["1@2"], [{ offset: "1@2" }], [{}, "1@2"], [Promise.resolve({})]]) {
+  await assert.rejects(follow(null, "cs", ...misplaced).next(), /option.*position/);
+  await assert.rejects(followChanges(null, "cs", "users", ...misplaced).next(), /option.*position/);
+}
+assert.throws(() => makeChange("update", { _id: 1 }, { updated_fields: {} }), /updatedFields/);
+
+const made = Array.from({ length: 20 }, () => makeChange("insert", { _id: 1 }));
+for (const [index, later] of made.slice(1).entries()) {
+  assert.ok(made[index].changeId < later.changeId && made[index].sequence < later.sequence);
+}
 
 for (const { name, stream, filter, pattern, count, consumers, events, ...it } of vectors.layouts) {
   const { subject, partitions, history } = publicationIn(toMessage({ ...it, stored_s: 0 }), stream);

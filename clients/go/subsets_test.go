@@ -1,0 +1,19 @@
+package mnc
+
+import (
+	"slices"
+	"testing"
+)
+
+func TestAFollowerOfSomeDocumentsFindsTheirDrops(t *testing.T) {
+	type vector struct {
+		Events, Subject string
+		IsSubset        bool
+		Filters         []string
+	}
+	for _, it := range readVectors[vector](t, "subsets") {
+		if got := collectionEventFilters(it.Events, it.Subject, it.IsSubset); !slices.Equal(got, it.Filters) {
+			t.Errorf("%s has the filters %v instead of %v", it.Subject, got, it.Filters)
+		}
+	}
+}
