@@ -27,13 +27,7 @@ from mnc.formatting import format_names
 from mnc.json_text import to_json
 from mnc.model import Namespace
 from mnc.nats.config import retention, stream_config
-from mnc.nats.config.account import (
-    DEFAULT_REPLICAS,
-    SIZE_DEMANDED,
-    NewStream,
-    Quota,
-    choose_replicas,
-)
+from mnc.nats.config.account import SIZE_DEMANDED, NewStream, Quota
 from mnc.nats.config.bucket_config import BucketMetadata, WantedBucket, plan_bucket
 from mnc.nats.config.companions import companions_of
 from mnc.nats.config.payload_bucket import Bucket
@@ -78,6 +72,7 @@ from mnc.nats.setup.stream_plan import (
     Verb,
     WantedStream,
     Write,
+    plan_replicas,
     plan_stream,
 )
 from mnc.nats.setup.survey import Survey
@@ -246,6 +241,9 @@ class _StreamChecks:
         self.optional_streams: list[NewStream] = []
         """The missing streams for large payloads and notices. Publishing starts without them."""
         self._wanted = settings.retention_of(stream)
+        self._wanted_stream = WantedStream(
+            self._subjects, self._wanted, settings.nats_require_fencing
+        )
         self._backlog: Reason | None = None
         """Why `mnc serve` would postpone a shorter maximum age."""
         self._payload_stream = Bucket.of_stream(stream).stream
@@ -270,9 +268,8 @@ class _StreamChecks:
         self.known_configs = {
             config.name: config for config in filter(None, (*configs, self.config))
         }
-        is_clustered = survey.topology.is_clustered
         expected = (
-            self._new_config(is_clustered)
+            self._new_config(survey.topology)
             if info is None
             else retention.applied(info, self._wanted, self._backlog)
         )
@@ -329,20 +326,19 @@ class _StreamChecks:
         self, info: StreamInfo | None, overlapping: Collection[str] | NatsError
     ) -> tuple[Topology, StreamPlan | NatsError]:
         """Return the service's plan, with the rejections that the service would learn by trying."""
-        wanted = WantedStream(self._subjects, self._wanted, self._settings.nats_require_fencing)
         if info is not None:  # the service applies the retention first
             config = retention.applied(info, self._wanted, self._backlog)
             if config != info.config and not await self._why_denied("UPDATE"):
                 info = replace(info, config=config)
         try:
-            facts = await Survey(self._session).facts(info, wanted)
+            facts = await Survey(self._session).facts(info, self._wanted_stream)
         except NatsError as error:
             return Topology.UNKNOWN, error
-        plan = plan_stream(facts, wanted)
+        plan = plan_stream(facts, self._wanted_stream)
         if (write := plan.write) is not None:
             rejection = await self._why_denied(write.verb) or self._why_invalid(write, overlapping)
             if rejection is not None:
-                plan = plan_stream(facts.with_rejection(write.verb, rejection), wanted)
+                plan = plan_stream(facts.with_rejection(write.verb, rejection), self._wanted_stream)
         return facts.topology, plan
 
     def _why_invalid(
@@ -464,17 +460,13 @@ class _StreamChecks:
             return Check("NATS", "replicas").warning(lost, kind=Kind.REPLICA_OFFLINE)
         return found
 
-    def _new_config(self, is_clustered: bool | None) -> StreamConfig:
+    def _new_config(self, topology: Topology) -> StreamConfig:
         """Return the configuration that `mnc serve` would create the stream with."""
-        replicas = self._wanted.replicas
-        if replicas is None and is_clustered is False:
-            replicas = 1
-        elif replicas is None and self.account is not None:
-            new = [NewStream(self._stream, DEFAULT_REPLICAS, self._wanted.max_bytes)]
-            if self.keeps_payloads:
-                new.append(new[0]._replace(name=self._payload_stream, shares=True))
-            replicas = choose_replicas(self.account, new, list(self.known_configs.values()))
-        limits = retention.as_config(replace(self._wanted, replicas=replicas or DEFAULT_REPLICAS))
+        existing = list(self.known_configs.values())
+        replicas = plan_replicas(
+            self._wanted_stream, topology, self.account, existing, has_payloads=self.keeps_payloads
+        )
+        limits = retention.as_config(replace(self._wanted, replicas=replicas))
         return stream_config.new_config(self._stream, self._subjects.stored).with_fields(**limits)
 
     def _note_missing_streams(

@@ -376,6 +376,27 @@ def test_mnc_works_in_a_nats_account_with_tiered_limits(deploy, start_own_nats, 
     assert connector.log("stream.created")[0]["replicas"] == 1
 
 
+@pytest.mark.nightly
+@pytest.mark.parametrize(("places", "replicas"), [(1, 1), (2, 3)])
+def test_a_new_stream_gets_the_replicas_that_the_check_has_announced(
+    deploy, start_own_nats, tmp_path, places, replicas
+):
+    """The stream only takes tier R3 if its payload bucket fits too."""
+    operator, creds = Operator(), tmp_path / "user.creds"
+    creds.write_text(operator.creds())
+    tier = {"disk_storage": 2**30, "streams": 10, "consumer": 10}
+    config = operator.server_config({"R1": tier, "R3": tier | {"streams": places}})
+    cluster = NatsCluster(start_own_nats, extra_config=config, waits=False)
+    deployment = deploy(nats_server=cluster, collections=["users"], make_stream=False)
+    deployment.settings["NATS_CREDS_FILE"] = str(creds)
+    wait_until(lambda: run_check(deployment.settings, "--json").code == 0, "JetStream")
+    announced = run_check(deployment.settings, "--json").text("NATS", "replicas")
+    assert ("on one server" in announced) == (replicas == 1)
+    connector = deployment.start_ready()
+    _publish(deployment, connector, [{"text": _LARGE}])
+    assert connector.log("stream.created")[0]["replicas"] == replicas
+
+
 def test_reaching_the_max_streams_limit_of_the_account_is_reported(deploy, start_own_nats):
     """When the limit blocks a key-value bucket, the error must not blame permissions."""
     server = start_own_nats(

@@ -23,8 +23,13 @@ class Topology(Enum):
 
     @property
     def is_clustered(self) -> bool | None:
-        """What to tell operators; None if unknown. What may harm a cluster needs STANDALONE."""
-        return None if self is Topology.UNKNOWN else self is not Topology.STANDALONE
+        """What to tell operators; None if unknown."""
+        return None if self is Topology.UNKNOWN else self.may_be_clustered
+
+    @property
+    def may_be_clustered(self) -> bool:
+        """Whether to take the precautions that a cluster needs."""
+        return self is not Topology.STANDALONE
 
 
 class Holder(NamedTuple):
