@@ -9,12 +9,16 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from itertools import pairwise
 from random import Random
+from types import SimpleNamespace
 
 import pytest
+from pymongo import ReplaceOne
 from tests.conformance.services import TIMEOUT_S, serve, start_stream, worker_permissions
 from tests.conformance.streams import LinkedStream
+from tests.support.nats_cluster import NatsCluster
 from tests.support.released import LAST_RELEASE, released_checkout
 from tests.support.soak import seeds, variants
+from tests.support.waiting import wait_until
 
 __all__ = ["serve", "start_stream"]
 
@@ -219,6 +223,49 @@ def test_a_rolling_deploy_adds_a_collection_and_is_rolled_back_while_all_replica
 
 
 @pytest.mark.nightly
+def test_a_replica_that_was_frozen_during_a_restart_acknowledges_nothing_of_the_new_consumer(
+    start_stream, serve, tmp_path
+):
+    """Its late acknowledgement would remove a change from the replay."""
+    stream = start_stream()
+    stream.insert([1])
+    stream.insert([2], gate=str(tmp_path / "gate"))
+    services = serve(stream.nats, concurrency=4).expect([1]).reach("began", key="2")
+    replicas = [process for each in services for process in each.replicas.values()]
+    for process in replicas:
+        process.send_signal(signal.SIGSTOP)
+    (tmp_path / "gate").touch()
+    for command in [_start_replay(stream, it.name) for it in services]:
+        assert "ready to start" in command.communicate()[0]
+    for process in replicas:
+        process.send_signal(signal.SIGCONT)
+    services.expect([1, 2, 1, 2]).stop()
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("concurrency", [1, 4])
+def test_a_restart_from_now_frees_running_replicas_of_a_failing_change_in_a_cluster(
+    concurrency, start_own_nats, deploy, serve, worker_programs
+):
+    """The command has to collect the returned changes, which a cluster can deliver late."""
+    cluster = NatsCluster(start_own_nats)
+    settings = {"NATS_STREAM_NAME": "cs", "NATS_STREAM_REPLICAS": "3"} | _PARTITIONS
+    deployment = deploy(nats_server=cluster, collections=["users"], make_stream=False, **settings)
+    connector = deployment.start_ready()
+    stream = SimpleNamespace(nats=cluster.server("n1"), deployment=deployment)
+    users, mailer = deployment.db["users"], _mailer(serve, stream, concurrency=concurrency)
+    versions = ({"failures": 999, "version": it} for it in range(300))
+    users.bulk_write([ReplaceOne({"_id": 1}, it, upsert=True) for it in versions])
+    wait_until(lambda: connector.counted("events_published") == 300, what="the events")
+    for command in worker_programs.values():
+        mailer.add_replica(command)
+    mailer.wait(lambda it: it.steps("began", attempt=2), "a retry")
+    assert "skip 300" in _run(stream, "restart", "mailer", "--from", "now", "--yes")
+    users.replace_one({"_id": 1}, {})
+    mailer.wait(lambda it: it.steps("handled"), "the next change")
+    assert all(it.poll() is None for it in mailer.replicas.values()), mailer.log
+
+
 def test_a_restart_is_rejected_while_a_replica_of_the_last_release_runs(start_stream, serve):
     """That replica would apply its old window to the new consumer."""
     release = released_checkout(LAST_RELEASE)
