@@ -263,7 +263,7 @@ def test_configuration_mistakes_make_the_sink_exit_with_an_explanation(make_worl
 
 def _users_of_nats():
     of_mnc = code_blocks("settings.md", "Permissions in NATS")[0].replace("<bucket>", "users")
-    of_sink = code_blocks("clients.md", "Permissions")[0]
+    of_sink = code_blocks("clients.md", "Permissions")[0].replace("_INBOX_mailer", "_INBOX_sink")
     return f"""no_auth_user: operator
     authorization {{ users: [
         {{user: operator, password: operator}}
@@ -436,6 +436,7 @@ def test_a_sink_set_up_from_the_manual_stays_correct_when_each_component_crashes
         deployment = deploy(
             mongod=mongod,
             nats_server=nats,
+            NATS_INBOX_PREFIX="_INBOX_mnc",
             collections=["users"],
             make_stream=False,
             MONGO_URI=mongod.uri_of("minimal"),
@@ -449,6 +450,7 @@ def test_a_sink_set_up_from_the_manual_stays_correct_when_each_component_crashes
         start, check = start.replace(" orders", ""), check.replace(" orders", "")
         *_, connector = map(shell.run, [install.replace(" . ", " "), *serve])
         shell.env["NATS_SERVER_URL"] = nats.url.replace("//", "//sink:secret@")
+        shell.env["NATS_INBOX_PREFIX"] = "_INBOX_sink"
         postgres.query(role, as_tenant=True)
         *_, sink = map(shell.run, start.splitlines())
         sink.wait_for("the table is complete")
