@@ -82,7 +82,7 @@ def _copy_checkout(checkout):
 
 def _add_release(checkout, release):
     _extract(_FROM_RELEASE, checkout)
-    _extract(["src", "pyproject.toml"], release)
+    _extract(["src", "clients/python", "pyproject.toml"], release)
     with (release / "src" / "mnc" / "__init__.py").open("a") as package:
         package.write(_IMPORT_GUARD)
     _use_current_versions(checkout, release)

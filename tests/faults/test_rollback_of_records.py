@@ -36,6 +36,6 @@ def test_the_last_release_continues_from_records_with_new_names_and_servers(depl
             db[name].insert_one({})
         expected += ["insert"] * 2
         connector = deployment.start_ready(**version)
-        wait_until(lambda: operations() == expected, what="each insert once")
+        wait_until(lambda expected=expected: operations() == expected, what="each insert once")
         assert connector.terminate() == 0
         assert not connector.log("lane.failed")

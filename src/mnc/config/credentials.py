@@ -14,9 +14,7 @@ from mnc.config.selection import INTERNAL_DATABASES, check_database
 from mnc.errors import ConfigError
 from mnc.nats_login import files
 from mnc.nats_login.errors import SettingError
-from mnc.nats_login.urls import PERCENT_ENCODE as PERCENT_ENCODE  # noqa: PLC0414
-from mnc.nats_login.urls import nats_servers as nats_servers  # noqa: PLC0414
-from mnc.nats_login.urls import split_nats_login as split_nats_login  # noqa: PLC0414
+from mnc.nats_login.urls import PERCENT_ENCODE
 
 _P = ParamSpec("_P")
 _Result = TypeVar("_Result")

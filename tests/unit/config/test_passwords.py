@@ -9,10 +9,11 @@ from mnc_postgres.options import parse
 from mnc_postgres.urls import parse_nats_urls, parse_postgres_url
 
 from mnc.config import load_settings
-from mnc.config.credentials import mask_uri, mongo_database, split_nats_login
+from mnc.config.credentials import mask_uri, mongo_database
 from mnc.errors import ConfigError
 from mnc.mongo.connection.uri import parse_uri
 from mnc.nats.connection.names import servers_in
+from mnc.nats_login.urls import split_nats_login
 
 _SIGNS = ("", *"@:/+%#? =[]&")
 

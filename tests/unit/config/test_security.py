@@ -13,9 +13,10 @@ from hypothesis import strategies as st
 from tests.support.credentials import Operator, UserKey
 
 from mnc.config import load_settings, mask_credentials
-from mnc.config.credentials import mask_uri, mongo_database, nats_servers, split_nats_login
-from mnc.config.nkeys import split_creds
+from mnc.config.credentials import mask_uri, mongo_database
 from mnc.errors import ConfigError
+from mnc.nats_login.nkeys import split_creds
+from mnc.nats_login.urls import nats_servers, split_nats_login
 
 _ANY_SEED = "SU" + "A" * 56
 
