@@ -21,7 +21,7 @@ _TEST_OF_MNC = (
 def test_each_expected_failure_names_a_test_of_the_release_and_a_step_of_the_upgrade():
     """A break is only allowed if users can read what to do about it."""
     expected = tomllib.loads(Path(__file__).with_name("expected_failures.toml").read_text())
-    steps = (ROOT / "docs" / "upgrading.md").read_text()
+    steps = (ROOT / "CHANGELOG.md").read_text()
     for test, entry in expected.items():
         path, name = test.partition("[")[0].split("::")
         assert f"def {name}(" in (released_checkout(LAST_RELEASE) / path).read_text()
