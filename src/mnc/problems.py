@@ -398,7 +398,7 @@ class Kind(Enum):
         "warning",
         "an instance can't join the cluster",
         "give all instances the same cluster size, default database and stream",
-        "deployment.md#change-the-cluster-settings",
+        "moving.md#steps",
     )
 
     # --- settings ---------------------------------------------------------------------------------
