@@ -14,15 +14,13 @@ Changes flow from `mnc_client.changes` through `plan`, which reduces a batch to 
     progress_row            whether to trust a table
     sentinel_keys           whether a table was truncated
     source, owner           a table's collection, and whether the table is another's
-    schema                  finding, creating and upgrading the tables
+    schema, legacy          finding, creating and upgrading the tables
     verify                  `--verify`
     views                   `--view-schema` and `--view`
-    pool, nats_connection   the connections, whose credentials `secret_files` reads
-    urls                    their URLs, in which a password may lack its percent-encoding
+    pool, nats_connection   the connections; `mnc_nats_login` has what is shared with mnc
+    environment             their settings, from variables, secret files and NATS_CONTEXT
+    urls                    the URL of Postgres, in which a password may lack its percent-encoding
     liveness, name_lookup   the deadlines for a silent Postgres, and for DNS
-    reconnecting            workarounds for nats-py; a generated copy of those in mnc
-    nats_context            the settings in a context of the `nats` command
-    websocket               NATS behind a proxy that only passes HTTP
     errors                  what each error means, and what to do about it
 
 These modules are not a public API.

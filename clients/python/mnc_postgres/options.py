@@ -9,8 +9,8 @@ from typing import Final, NoReturn
 
 from nats.js import JetStreamContext
 
+from mnc_postgres.environment import read_secret
 from mnc_postgres.schema import names_of, table_for, truncated
-from mnc_postgres.secret_files import read_secret
 from mnc_postgres.selection import Selection
 from mnc_postgres.source import Source
 

@@ -52,17 +52,17 @@ class Staging(NamedTuple):
     @classmethod
     async def create(cls, connection: Connection, names: Names) -> "Staging":
         """Return a table that outlasts the session, or else a temporary one. Raises SetupError."""
-        for it in cls._candidates(names):
+        for staging in cls._candidates(names):
             try:
-                if not await it.is_usable(connection):
-                    kind = "temporary" if it.is_temporary else "unlogged"
+                if not await staging.is_usable(connection):
+                    kind = "temporary" if staging.is_temporary else "unlogged"
                     async with connection.transaction():
-                        await it.names.run(connection, f"create {kind} {_DEFINITION}")
+                        await staging.names.run(connection, f"create {kind} {_DEFINITION}")
             except psycopg.Error as error:
                 if not may_be_rejection(error):
                     raise
             else:
-                return it
+                return staging
         raise SetupError(
             "grant TEMPORARY on the database, or run "
             f"`create unlogged {_DEFINITION.format_map(names.quoted)}` and grant SELECT, INSERT, "
@@ -74,11 +74,11 @@ class Staging(NamedTuple):
         cls, connection: Connection, names: Names, stored: Progress
     ) -> tuple["Staging | None", Progress]:
         """Return the table that continues `stored`, and the real progress. Discards leftovers."""
-        for it in cls._candidates(names):
-            if real := await it.bookmarked(connection, stored):
+        for staging in cls._candidates(names):
+            if real := await staging.bookmarked(connection, stored):
                 if position_before_rename(real) == stored.position:
-                    return it, real
-                await it.discard(connection)
+                    return staging, real
+                await staging.discard(connection)
         return None, stored
 
     @property

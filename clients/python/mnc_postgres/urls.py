@@ -9,7 +9,6 @@ import re
 from typing import Any, Final
 
 import psycopg
-from mnc_nats_login.urls import hint_after_rejection as hint_after_rejection  # noqa: PLC0414
 from psycopg.conninfo import conninfo_to_dict
 
 from mnc_postgres.errors import LoginError

@@ -3,10 +3,10 @@
 import subprocess
 
 import pytest
+from mnc_postgres.environment import read_secret
 from mnc_postgres.errors import LoginError
 from mnc_postgres.metrics import render_metrics
 from mnc_postgres.plan import Progress
-from mnc_postgres.secret_files import read_secret
 from mnc_postgres.selection import Selection
 from mnc_postgres.status import TableStatus
 from mnc_postgres.urls import parse_postgres_url

@@ -5,11 +5,10 @@ import json
 
 import pytest
 import trio
+from mnc_postgres.environment import read_secret, with_context
 from mnc_postgres.errors import LoginError
 from mnc_postgres.nats_connection import open_jetstream
-from mnc_postgres.nats_context import with_context
 from mnc_postgres.options import parse
-from mnc_postgres.secret_files import read_secret
 from tests.support.credentials import Authority, UserKey
 from tests.support.http_client import HTTP
 

@@ -87,10 +87,8 @@ async def create_view(connection: Connection, layout: Layout, *, stores: bool | 
     }
     slow, functions = _choose_stored(layout, columns.values(), adds=stores), ""
     if is_large := await _has_large_documents(connection, layout):
-        functions, indexes = (
-            create_field_functions(layout.names.schema),
-            await _indexes(connection, layout),
-        )
+        functions = create_field_functions(layout.names.schema)
+        indexes = await _indexes(connection, layout)
         skipped = {*slow[1], *await _large_fields(connection, layout)}
         # An index, a generated column and `_renamed_fields` all need the plain conversion.
         converted = {
@@ -286,14 +284,15 @@ def _choose_stored(
 ) -> tuple[Mapping[str, str], Mapping[str, str]]:
     """Return the types of the stored fields, and of those others with the most values to parse."""
     kept, parsed = dict[str, str](), Counter[tuple[str, str]]()
-    for it in columns:
-        count = it.forms.total() - it.forms["number"]
-        if it.has_users_column or it.field == "_id" or it.kind not in {"numeric", "timestamptz"}:
+    for column in columns:
+        count = column.forms.total() - column.forms["number"]
+        is_slow = column.kind in {"numeric", "timestamptz"}
+        if column.has_users_column or column.field == "_id" or not is_slow:
             continue
-        if it.stored_as:
-            kept[it.field] = it.kind
-        elif count > it.forms.total() / 20:
-            parsed[it.field, it.kind] = count
+        if column.stored_as:
+            kept[column.field] = column.kind
+        elif count > column.forms.total() / 20:
+            parsed[column.field, column.kind] = count
     added = dict(key for key, _ in parsed.most_common(MAX_STORED - len(kept)))
     table, fields = layout.names.table, ", ".join(map(repr, added))
     if added and adds:
