@@ -184,7 +184,7 @@ def _check_views(query):
     """Check that the views get typed rows and new columns, and have every change."""
     wait_until(
         lambda: query(
-            "select from pg_views where viewname = 'users' and definition ~ 'name.*mnc_typed_'"
+            "select 1 from pg_views where viewname = 'users' and definition ~ 'name.*mnc_typed_'"
         ),
         timeout_s=TIMEOUT_S,
         what="the new column",

@@ -150,7 +150,8 @@ async def _conversion(connection: Connection, layout: Layout) -> list[str]:
     if "was_complete" in layout.progress_columns:
         # Beside such a table, a null in `complete` may mean that no snapshot has ended yet.
         statements.append(
-            f"update {quoted['progress']} set was_complete = false where was_complete is null"
+            f"update {quoted['progress']} set was_complete = false"
+            " where was_complete is null and complete is null"
         )
     return statements
 
@@ -168,7 +169,8 @@ _ENCODED_ID: Final = (
 def is_checked(row: Mapping[str, Any]) -> bool:
     """Return whether a progress row's `has_rows` and the changes that were set aside are current.
 
-    A writer that maintains neither moves `position` without `checked_position`.
+    A writer that maintains neither moves `position` without `checked_position`. The last release
+    applies this test too, so every write has to set both columns.
     """
     return bool(row.get("checked_position", row.get("position")) == row.get("position"))
 

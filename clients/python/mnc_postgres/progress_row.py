@@ -62,10 +62,4 @@ async def withhold_complete(connection: Connection, names: Names) -> None:
     """Show that a table has stopped. Its next batch restores the column."""
     columns = await columns_of(connection, names.quoted["progress"])
     if {"position", "snapshot", "complete"} <= columns.keys():
-        query = (
-            "select has_column_privilege(%s, 'was_complete', 'update')",
-            names.quoted["progress"],
-        )
-        may_note = "was_complete" in columns and await fetch(connection, *query) == [(True,)]
-        note = ", was_complete = true" if may_note else ""
-        await names.run(connection, f"update {{progress}} set complete = null{note} where complete")
+        await names.run(connection, "update {progress} set complete = null where complete")

@@ -44,6 +44,16 @@ def test_a_glob_is_case_sensitive_and_has_no_character_classes(glob, matching, o
     assert (selection.adds(matching, "shop"), selection.adds(other, "shop")) == (True, False)
 
 
+@pytest.mark.parametrize(("position", "first"), [("", "INFO"), ("1@1@1", "ERROR")])
+def test_only_a_new_table_gets_time_for_its_snapshot_to_begin(monkeypatch, caplog, position, first):
+    monkeypatch.setattr("mnc_postgres.status._REMIND_S", 0)
+    caplog.set_level("INFO")
+    status, incomplete = TableStatus("users", "users"), Progress("2@1@1")
+    status.note_batch([], Progress(position), incomplete)
+    status.note_batch([], incomplete, incomplete)
+    assert [it.levelname for it in caplog.records if "incomplete" in it.message] == [first, "ERROR"]
+
+
 def test_a_standby_only_reports_its_state_and_a_writer_every_metric():
     writer, standby = TableStatus('a"\\\n', "a"), TableStatus("b", "b")
     writer.note_table(Progress(complete=None), set_aside=2)
@@ -60,6 +70,7 @@ def test_a_standby_only_reports_its_state_and_a_writer_every_metric():
     assert {name: str(float(value)) for (_, name), value in samples.items()} == {
         "table_state": "0.0",
         "source_lag_seconds": "nan",
+        "views_lag_seconds": "nan",
         "table_complete": "1.0",
         "rows_set_aside": "2.0",
         "changes_applied_total": "0.0",

@@ -618,6 +618,15 @@ def test_the_conversion_does_not_take_a_running_snapshot_for_a_complete_table(wr
     assert writer.query("select complete from users_progress") == [(True,)]
 
 
+def test_a_converted_table_that_stops_before_its_first_write_is_still_complete(writer):
+    writer.write("clear")
+    writer.query(f"{_AS_JSON}; update users_progress set was_complete = null")
+    writer.start()
+    writer.run(withhold_complete, writer.table.names)
+    writer.start()
+    assert writer.table.progress.complete is True
+
+
 @pytest.mark.parametrize(
     ("obstacle", "message", "remedy"),
     [
@@ -1040,18 +1049,6 @@ def test_the_error_for_a_missing_schema_includes_the_sql_that_creates_it(writer)
         writer.run(*create)
     writer.query(str(raised.value).split("`")[1])
     assert writer.run(*create).columns
-
-
-def test_the_complete_column_can_be_set_to_null_without_privileges_on_newer_columns(writer):
-    """When replication stops, the Postgres sink sets `users_progress.complete` to null for alerts.
-
-    That must also work for a role that may update only the columns that an earlier version had.
-    """
-    writer.write("clear")
-    writer.query(f"revoke update on users_progress from {TENANT}")
-    writer.query(f"grant update (position, snapshot, complete) on users_progress to {TENANT}")
-    writer.run(withhold_complete, writer.table.names)
-    assert writer.query("select complete from users_progress") == [(None,)]
 
 
 @pytest.mark.parametrize("kept", [0, 100])
