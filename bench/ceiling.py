@@ -32,7 +32,7 @@ from mnc.capture.route import first_within
 from mnc.encode.event import Encoder
 from mnc.model import EncodedEvent
 from mnc.mongo.decode.decoding import Events
-from mnc.mongo.read.cursor import RAW
+from mnc.mongo.decode.raw_documents import RAW
 from mnc.nats.connection.wire_format import encode_events, encode_request
 from mnc.nats.writers import MAX_BATCH_BYTES, MAX_BATCH_EVENTS
 

@@ -21,8 +21,8 @@ import trio
 
 from mnc.capture.route import Route
 from mnc.cli import run
+from mnc.mongo.changes.change_stream import MongoChangeStream
 from mnc.mongo.pymongo_internals.get_more import GetMore
-from mnc.mongo.read.change_stream import MongoChangeStream
 from mnc.nats.connection.session import NatsSession
 from mnc.nats.writers import Batch, CollectionWriter
 

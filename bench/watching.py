@@ -25,9 +25,9 @@ from bench.processes import cpu_s
 from mnc.config.change_streams import CaptureOptions
 from mnc.embedded.servers import MongodProcess, start_mongod
 from mnc.model import ClusterTime, Namespace
+from mnc.mongo.changes.change_source import MongoChangeSource
+from mnc.mongo.changes.change_stream import MongoChangeStream, StartAt
 from mnc.mongo.connection.client import MongoConnection
-from mnc.mongo.read.change_source import MongoChangeSource
-from mnc.mongo.read.change_stream import MongoChangeStream, StartAt
 
 _DATABASE = "bench"
 _TEXT = "." * 400

@@ -19,8 +19,8 @@ from tests.support.soak import NIGHTLY
 from mnc.config.change_streams import CaptureOptions
 from mnc.embedded.servers import start_nats_server
 from mnc.encode.subject import StreamSubjects, SubjectTemplate
+from mnc.mongo.changes.change_source import MongoChangeSource
 from mnc.mongo.connection.client import MongoConnection
-from mnc.mongo.read.change_source import MongoChangeSource
 from mnc.nats.connection.session import NatsSession
 
 _ACK_TIMEOUT_S = 5.0

@@ -7,7 +7,7 @@ from tests.fakes.values import DATABASE
 
 from mnc.config import Selection
 from mnc.model import Namespace
-from mnc.mongo.read.discovery import MongoDiscoverySource
+from mnc.mongo.discovery.collections import MongoDiscoverySource
 
 
 class FakeDiscoveryHarness:

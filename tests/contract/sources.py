@@ -9,8 +9,8 @@ from tests.fakes.values import DATABASE
 
 from mnc.encode.event import token_of
 from mnc.model import Namespace
+from mnc.mongo.changes.change_stream import StartAfter, StartAt
 from mnc.mongo.pymongo_internals.cursor_connection import CursorConnection
-from mnc.mongo.read.change_stream import StartAfter, StartAt
 
 
 class FakeSourceHarness:

@@ -20,10 +20,10 @@ from mnc.config.change_streams import CaptureOptions
 from mnc.encode.event import token_of
 from mnc.errors import PositionLostError
 from mnc.model import TOKEN_LIMIT, ResumeToken
+from mnc.mongo.changes.change_source import MongoChangeSource
+from mnc.mongo.changes.change_stream import StartAt
+from mnc.mongo.changes.cursor import ChangeCursor
 from mnc.mongo.connection.client import MongoConnection
-from mnc.mongo.read.change_source import MongoChangeSource
-from mnc.mongo.read.change_stream import StartAt
-from mnc.mongo.read.cursor import ChangeCursor
 
 _ON_BOTH = on_mongod(RELEASE, OLD_RELEASE)
 """Runs a test on two MongoDB releases, to cover both resume token versions."""

@@ -9,8 +9,8 @@ from mnc.model import NO_MESSAGE, GroupId, GroupRecord, Namespace, ResumeToken
 from mnc.mongo.checkpoints.checkpoint_store import MongoCheckpointStore
 from mnc.mongo.checkpoints.group_register import MongoGroupRegister
 from mnc.mongo.checkpoints.heartbeats import MongoHeartbeats, Usage
-from mnc.mongo.read.contents import checkpoint_collections
-from mnc.mongo.read.discovery import MongoDiscoverySource
+from mnc.mongo.discovery.collections import MongoDiscoverySource
+from mnc.mongo.discovery.contents import checkpoint_collections
 from mnc.position.model import LaneProgress, Position
 from mnc.problems import Kind
 

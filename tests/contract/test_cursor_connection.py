@@ -20,8 +20,8 @@ from pymongo.errors import (
 from tests.support.servers import failing
 from tests.support.waiting import wait_until
 
+from mnc.mongo.changes.cursor import ChangeCursor
 from mnc.mongo.connection.client import MongoConnection
-from mnc.mongo.read.cursor import ChangeCursor
 
 
 class _Reading:

@@ -8,8 +8,8 @@ import trio
 from mnc.config import Selection
 from mnc.errors import ForeignPositionError
 from mnc.model import ALL_DATABASES, ClusterTime, Namespace
-from mnc.mongo.read.discovery import MongoDiscoverySource
-from mnc.mongo.read.name_history import add_events
+from mnc.mongo.discovery.collections import MongoDiscoverySource
+from mnc.mongo.discovery.name_history import add_events
 
 
 async def _seen(source, known, since, *, count):

@@ -28,8 +28,8 @@ from mnc.encode.defects import Defect, find_defects
 from mnc.errors import PipelineRefusedError, SourceRefusedError, SourceUnavailableError
 from mnc.model import ClusterTime, Namespace
 from mnc.mongo.connection.client import MongoConnection
-from mnc.mongo.read.documents import MongoDocuments
-from mnc.mongo.read.scan import Scan
+from mnc.mongo.documents.chunks import MongoDocuments
+from mnc.mongo.documents.scan import Scan
 
 _EVERY_TYPE = (
     *(None, True, False, 0, 1, 2.5, -7, float("nan"), float("inf"), float("-inf")),
@@ -181,8 +181,8 @@ async def test_a_slow_snapshot_query_is_split_into_smaller_searches(users, monke
 
     With a slow filter, a single search over all documents would time out on every attempt.
     """
-    monkeypatch.setattr("mnc.mongo.read.documents._SEARCH_S", 0.6)
-    monkeypatch.setattr("mnc.mongo.read.documents._FIRST_WINDOW", 4)
+    monkeypatch.setattr("mnc.mongo.documents.chunks._SEARCH_S", 0.6)
+    monkeypatch.setattr("mnc.mongo.documents.chunks._FIRST_WINDOW", 4)
     users.collection.insert_many({"_id": number} for number in range(40))
     where = '{"$where": "sleep(30) || this._id % 10 == 0"}'
     found, searches = await users.search_all(where, limit=1000)
@@ -199,7 +199,7 @@ async def test_a_selective_snapshot_uses_the_index_of_its_query(users, mongod, w
     users.collection.insert_many({"_id": n, "day": n % 100, "text": "x"} for n in range(3000))
     users.collection.create_index("day")
     note_operations(mongod, users.namespace.database)
-    with patch("mnc.mongo.read.documents._SEARCH_S", 600):
+    with patch("mnc.mongo.documents.chunks._SEARCH_S", 600):
         found, searches = await users.search_all(where, query=query, ahead=100)
     notes = noted_operations(mongod, users.namespace.database)
     assert (_ids(found), searches) == ([n for n in range(3000) if n % 100 >= 98], 1)
@@ -213,7 +213,7 @@ async def test_a_search_in_windows_finds_each_id_of_any_type_once(users, mongo_c
     *keys, _ = _keys(await users.read_all())
     app = users.source._connection._app_name
     with (
-        patch.multiple("mnc.mongo.read.documents", _FIRST_WINDOW=2, _MIN_WINDOW=2, _WINDOW_S=-60),
+        patch.multiple("mnc.mongo.documents.chunks", _FIRST_WINDOW=2, _MIN_WINDOW=2, _WINDOW_S=-60),
         failing(mongo_client, "find", code=50, app=app, mode={"times": 1}),
     ):
         found, searches = await users.search_all("{}", until=keys[-1])
@@ -263,7 +263,7 @@ async def test_a_search_names_the_setting_whose_query_fails_at_a_document(users)
 
 async def test_a_chunk_that_takes_mongodb_too_long_gets_more_time(users, monkeypatch):
     """With a fixed limit, the snapshot would repeat the same query for ever."""
-    monkeypatch.setattr("mnc.mongo.read.documents._READ_S", 0.05)
+    monkeypatch.setattr("mnc.mongo.documents.chunks._READ_S", 0.05)
     users.collection.insert_many({"_id": n} for n in range(3))
     chunk = None
     for _ in range(14):

@@ -20,8 +20,8 @@ from mnc.config import NO_PIPELINE, NO_QUERY
 from mnc.errors import SourceRefusedError
 from mnc.model import ClusterTime, Namespace
 from mnc.mongo.connection.client import MongoConnection
-from mnc.mongo.read.documents import MongoDocuments
-from mnc.mongo.read.scan import Scan
+from mnc.mongo.documents.chunks import MongoDocuments
+from mnc.mongo.documents.scan import Scan
 
 __all__ = ["replica_set"]
 
@@ -131,7 +131,7 @@ async def test_a_search_that_outlasts_the_servers_history_misses_no_document(sta
     with MongoClient(server.uri) as client:
         _fill(users := client.test.users)
         set_parameter(server, minSnapshotHistoryWindowInSeconds=0)
-        with _visits(users, _members(server)), patch("mnc.mongo.read.documents._SEARCH_S", 600):
+        with _visits(users, _members(server)), patch("mnc.mongo.documents.chunks._SEARCH_S", 600):
             assert await _snapshot(server.database_uri("test"), users, query=_QUERY) == _ACTIVE
 
 
@@ -160,11 +160,13 @@ async def test_a_search_through_a_mongos_does_not_wait_for_a_member_that_lags(tm
         _fill(users := client.test.users)
         users.create_index([("status", "text")])
         since = _now(client.test)
-        with patch("mnc.mongo.read.documents._LAG_S", 600):
+        with patch("mnc.mongo.documents.chunks._LAG_S", 600):
             assert await _snapshot(uri, users, since=since, where=_QUERY) == _ACTIVE
         used = {it["name"]: it["accesses"]["ops"] for it in users.aggregate([{"$indexStats": {}}])}
         assert used["status_1_lastSeen_-1"]
-        with patch("mnc.mongo.read.documents._LAG_S", 0.001):  # a lag, but `$text` needs its index
+        with patch(
+            "mnc.mongo.documents.chunks._LAG_S", 0.001
+        ):  # a lag, but `$text` needs its index
             assert await _snapshot(uri, users, where='{"$text": {"$search": "active"}}') == _ACTIVE
         for member in _members(cluster):
             with member:

@@ -2,7 +2,7 @@
 
 from tests.support.servers import is_sharded
 
-from mnc.mongo.read.oplog_growth import OplogSizeReader
+from mnc.mongo.oplog.growth import OplogSizeReader
 
 
 async def test_the_oplog_size_is_available_on_a_replica_set_but_not_through_a_mongos(

@@ -7,9 +7,9 @@ import trio
 from tests.faults.test_lost_history import forget
 
 from mnc.config import Settings
+from mnc.mongo.changes.change_source import MongoChangeSource
 from mnc.mongo.connection.client import MongoConnection
-from mnc.mongo.read.change_source import MongoChangeSource
-from mnc.mongo.read.oplog_window import find_oplog_start, probe_options
+from mnc.mongo.oplog.window import find_oplog_start, probe_options
 
 
 async def _probe(server):

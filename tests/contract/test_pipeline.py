@@ -14,7 +14,7 @@ from tests.contract.sources import (
 
 from mnc.encode.event import token_of
 from mnc.errors import PipelineRefusedError
-from mnc.mongo.read.change_stream import StartAt
+from mnc.mongo.changes.change_stream import StartAt
 
 _PAID = {"$match": {"fullDocument.status": "paid"}}
 _LARGE = 9 * 1024 * 1024

@@ -10,7 +10,7 @@ from tests.contract.sources import opened, read_after, resume_exactly
 
 from mnc.config import parse_query
 from mnc.errors import PipelineRefusedError
-from mnc.mongo.read.change_stream import StartAt
+from mnc.mongo.changes.change_stream import StartAt
 
 _PAID = '{"status": "paid"}'
 _IMAGES = {"changeStreamPreAndPostImages": {"enabled": True}}

@@ -7,7 +7,7 @@ import pytest
 from tests.contract.sources import after_invalidate, opened, read_after, read_until_invalidated
 from tests.support import lookups
 
-from mnc.mongo.read.change_stream import StartAt
+from mnc.mongo.changes.change_stream import StartAt
 
 pytestmark = pytest.mark.usefixtures("deadline")
 

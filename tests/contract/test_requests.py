@@ -20,9 +20,9 @@ from mnc.errors import (
     RewindLostError,
 )
 from mnc.model import ClusterTime, Namespace, Rewind, Snapshot, StreamSeq
+from mnc.mongo.changes.change_source import MongoChangeSource
 from mnc.mongo.checkpoints.checkpoint_store import MongoCheckpointStore
 from mnc.mongo.checkpoints.requests import MongoRequests
-from mnc.mongo.read.change_source import MongoChangeSource
 from mnc.position.inputs import Policy, Stored
 from mnc.position.model import LaneProgress, PartialSnapshot
 from mnc.position.plan import Adoption

@@ -18,12 +18,13 @@ from tests.support.lookups import BULK, IDS, SERVER, now
 from tests.support.servers import RELEASE, failing, put_together
 
 from mnc.model import ALL_DATABASES, ClusterTime
+from mnc.mongo.changes.change_stream import StartAt
+from mnc.mongo.changes.cursor import ChangeCursor
 from mnc.mongo.decode.incremental_decoder import as_document
-from mnc.mongo.read import document_lookup
-from mnc.mongo.read.change_stream import StartAt
-from mnc.mongo.read.cursor import RAW, ChangeCursor
-from mnc.mongo.read.document_lookup import CannotLookUpError, DocumentLookup, Target
-from mnc.mongo.read.paging import ResultTooLargeError
+from mnc.mongo.decode.raw_documents import RAW
+from mnc.mongo.documents import document_lookup
+from mnc.mongo.documents.document_lookup import CannotLookUpError, DocumentLookup, Target
+from mnc.mongo.documents.paging import ResultTooLargeError
 
 _TOUCH = {"$inc": {"version": 1}}
 _IGNORING_CASE = {"locale": "en", "strength": 2}

@@ -8,7 +8,7 @@ from tests.fakes.values import DATABASE
 
 from mnc.config import CollectionSettings
 from mnc.model import Namespace
-from mnc.mongo.read.change_stream import StartAt
+from mnc.mongo.changes.change_stream import StartAt
 from mnc.service.arrivals import Arrivals
 from mnc.service.discovery import DatabaseDiscovery
 from mnc.service.release import Releaser

@@ -9,7 +9,7 @@ from tests.fakes.faults import Script
 from mnc.config import NO_PIPELINE, NO_QUERY
 from mnc.encode.defects import with_defects
 from mnc.encode.snapshot import Document, as_change_event
-from mnc.mongo.read.documents import Chunk, Found
+from mnc.mongo.documents.chunks import Chunk, Found
 
 _DOCUMENT_BYTES = 300
 

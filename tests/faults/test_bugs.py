@@ -10,7 +10,7 @@ _DOCUMENT = "of-the-document"
 _BUGS = """
 from pathlib import Path
 from mnc.encode.subject import SubjectTemplate
-from mnc.mongo.read.change_source import MongoChangeSource
+from mnc.mongo.changes.change_source import MongoChangeSource
 from mnc.mongo.checkpoints.checkpoint_store import MongoCheckpointStore
 from mnc.nats.writers import CollectionWriter
 

@@ -21,11 +21,12 @@ from tests.support.waiting import wait_until
 
 from mnc.config.change_streams import CaptureOptions
 from mnc.model import ALL_DATABASES, ClusterTime, ResumeToken
+from mnc.mongo.changes.change_source import MongoChangeSource
+from mnc.mongo.changes.change_stream import StartAt
+from mnc.mongo.changes.cursor import ChangeCursor
 from mnc.mongo.connection.client import MongoConnection
+from mnc.mongo.decode.raw_documents import RawDocument
 from mnc.mongo.filters.pipeline import adapted_stages
-from mnc.mongo.read.change_source import MongoChangeSource
-from mnc.mongo.read.change_stream import StartAt
-from mnc.mongo.read.cursor import ChangeCursor, RawDocument
 
 pytestmark = pytest.mark.own_topology
 

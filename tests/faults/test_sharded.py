@@ -19,13 +19,13 @@ from tests.support.waiting import wait_until
 from mnc.config.change_streams import CaptureOptions
 from mnc.errors import PositionLostError
 from mnc.model import ClusterTime
+from mnc.mongo.changes import shard_removals
+from mnc.mongo.changes.change_source import MongoChangeSource
+from mnc.mongo.changes.change_stream import StartAt
+from mnc.mongo.changes.shard_removals import ShardRemovals
+from mnc.mongo.changes.update_lookup import UpdateLookup
 from mnc.mongo.connection.client import MongoConnection
-from mnc.mongo.read import shard_removals
-from mnc.mongo.read.change_source import MongoChangeSource
-from mnc.mongo.read.change_stream import StartAt
-from mnc.mongo.read.document_lookup import CannotLookUpError
-from mnc.mongo.read.shard_removals import ShardRemovals
-from mnc.mongo.read.update_lookup import UpdateLookup
+from mnc.mongo.documents.document_lookup import CannotLookUpError
 
 pytestmark = pytest.mark.own_topology
 

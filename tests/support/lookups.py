@@ -15,13 +15,15 @@ from pymongo.synchronous.pool import Connection
 from mnc.config import pipeline_stages
 from mnc.config.change_streams import CaptureOptions
 from mnc.model import ClusterTime, Namespace
+from mnc.mongo.changes import update_lookup
+from mnc.mongo.changes.change_source import MongoChangeSource
+from mnc.mongo.changes.change_stream import StartAt
+from mnc.mongo.changes.cursor import ChangeCursor
+from mnc.mongo.changes.lookup_choice import LookupChoice, Workload
 from mnc.mongo.connection.client import MongoConnection
+from mnc.mongo.decode.raw_documents import RAW
+from mnc.mongo.documents import document_lookup
 from mnc.mongo.pymongo_internals.get_more import GetMore
-from mnc.mongo.read import document_lookup, update_lookup
-from mnc.mongo.read.change_source import MongoChangeSource
-from mnc.mongo.read.change_stream import StartAt
-from mnc.mongo.read.cursor import RAW, ChangeCursor
-from mnc.mongo.read.lookup_choice import LookupChoice, Workload
 
 BULK, SERVER = "default", "updateLookup"
 """The option `fullDocument` of a change stream, by who looks up the documents."""

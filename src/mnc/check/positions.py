@@ -14,9 +14,9 @@ from mnc.errors import CheckpointError, MncError, NatsError, NatsRefusedError, R
 from mnc.formatting import format_duration, format_names
 from mnc.lane import ROUND_S
 from mnc.model import ClusterTime, LostHistory, Namespace
+from mnc.mongo.changes.change_stream import is_in_future
 from mnc.mongo.connection.uri import parse_uri
-from mnc.mongo.read.change_stream import is_in_future
-from mnc.mongo.read.oplog_window import is_ending
+from mnc.mongo.oplog.window import is_ending
 from mnc.position.foreign import (
     FOREIGN_MARKER_REMEDY,
     check_database,

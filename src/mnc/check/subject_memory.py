@@ -20,7 +20,7 @@ from mnc.formatting import format_bytes, format_names
 from mnc.model import Namespace
 from mnc.mongo.connection.client import MongoConnection
 from mnc.mongo.connection.failures import DENIED
-from mnc.mongo.read.documents import replaced_among
+from mnc.mongo.documents.chunks import replaced_among
 
 _BYTES_PER_SUBJECT: Final = (240, 680)
 """The range that was measured on nats-server 2.15, as in docs/performance.md."""

@@ -18,7 +18,7 @@ from mnc.model import ALL_DATABASES, Namespace
 from mnc.mongo.checkpoints.checkpoint_store import MongoCheckpointStore
 from mnc.mongo.checkpoints.requests import MongoRequests
 from mnc.mongo.connection.client import MongoConnection
-from mnc.mongo.read.documents import collection_kinds
+from mnc.mongo.documents.chunks import collection_kinds
 from mnc.nats.markers.history import History
 from mnc.nats.read.lookup import MessageLookup
 

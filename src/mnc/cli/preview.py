@@ -22,13 +22,13 @@ from mnc.errors import PositionLostError
 from mnc.json_text import to_json
 from mnc.lane.encoders import CollectionEncoders
 from mnc.model import ChangeEvent, ClusterTime, EncodedEvent, Namespace, ResumeToken, Snapshot
+from mnc.mongo.changes.change_source import MongoChangeSource
+from mnc.mongo.changes.change_stream import Reply, Start, StartAfter, StartAt
 from mnc.mongo.checkpoints.requests import time_of
 from mnc.mongo.connection.client import MongoConnection
+from mnc.mongo.discovery.collections import watched_collections
+from mnc.mongo.documents.chunks import MongoDocuments
 from mnc.mongo.filters.probes import find_absent_paths, find_setting_mistakes
-from mnc.mongo.read.change_source import MongoChangeSource
-from mnc.mongo.read.change_stream import Reply, Start, StartAfter, StartAt
-from mnc.mongo.read.discovery import watched_collections
-from mnc.mongo.read.documents import MongoDocuments
 from mnc.nats.connection.wire_format import event_headers
 from mnc.tail.parsing import parsed
 

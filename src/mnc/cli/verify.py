@@ -21,7 +21,7 @@ from mnc.json_text import to_json
 from mnc.model import Namespace
 from mnc.mongo.checkpoints.requests import MongoRequests
 from mnc.mongo.connection.client import MongoConnection
-from mnc.mongo.read.discovery import watched_collections
+from mnc.mongo.discovery.collections import watched_collections
 from mnc.runtime_tuning import configure_allocator
 from mnc.tail.parsing import id_in_subject, readable_id
 from mnc.verification.comparison import Comparison

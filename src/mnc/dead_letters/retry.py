@@ -19,7 +19,7 @@ from mnc.encode.document_id import encode_document_id
 from mnc.errors import MncError
 from mnc.model import BRACKETS, Namespace, StreamSeq
 from mnc.mongo.connection.client import MongoConnection
-from mnc.mongo.read.documents import MongoDocuments
+from mnc.mongo.documents.chunks import MongoDocuments
 from mnc.nats import removal
 from mnc.nats.connection.stream_api import StreamApi
 from mnc.nats.markers.history import (

@@ -18,10 +18,10 @@ from mnc.errors import (
 from mnc.json_text import from_json
 from mnc.migration.decision import Decision, KnownPositions, Lost, candidates, decide
 from mnc.model import NO_MESSAGE, Operation, ResumeToken
+from mnc.mongo.changes.change_source import MongoChangeSource
 from mnc.mongo.checkpoints.checkpoint_store import MongoCheckpointStore
 from mnc.mongo.checkpoints.other_connector_tokens import earlier_tokens
 from mnc.mongo.connection.client import MongoConnection
-from mnc.mongo.read.change_source import MongoChangeSource
 from mnc.nats.connection.session import NatsSession
 from mnc.nats.connection.stream_api import StreamApi
 from mnc.nats.markers.position_markers import Search, last_positions, read_event

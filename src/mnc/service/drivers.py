@@ -14,13 +14,13 @@ import trio
 from mnc.config import Selection, Settings
 from mnc.config.change_streams import CaptureOptions
 from mnc.model import CACHED_COLLECTIONS
+from mnc.mongo.changes.change_source import MongoChangeSource
 from mnc.mongo.checkpoints.checkpoint_store import MongoCheckpointStore
 from mnc.mongo.checkpoints.group_register import MongoGroupRegister
 from mnc.mongo.connection.client import MongoConnection
-from mnc.mongo.read.change_source import MongoChangeSource
-from mnc.mongo.read.discovery import MongoDiscoverySource
-from mnc.mongo.read.documents import MongoDocuments
-from mnc.mongo.read.oplog_growth import OplogSizeReader
+from mnc.mongo.discovery.collections import MongoDiscoverySource
+from mnc.mongo.documents.chunks import MongoDocuments
+from mnc.mongo.oplog.growth import OplogSizeReader
 from mnc.nats.buckets.kv_bucket import KvBucket
 from mnc.nats.config.bucket_config import WantedBucket
 from mnc.nats.connection.session import NatsSession

@@ -13,7 +13,7 @@ from mnc.errors import (
     MncError,
     isolated,
 )
-from mnc.mongo.read.discovery import MongoDiscoverySource
+from mnc.mongo.discovery.collections import MongoDiscoverySource
 from mnc.position.model import Position
 from mnc.position.release import ReleaseRecord
 from mnc.service.discovery_state import DiscoveryState, Drop

@@ -14,11 +14,11 @@ from mnc.encode.subject import SubjectTemplate
 from mnc.errors import NatsRefusedError
 from mnc.lane.settings import LaneSettings
 from mnc.model import WRITES, Namespace, StreamSeq
+from mnc.mongo.changes.change_source import MongoChangeSource
 from mnc.mongo.checkpoints.checkpoint_store import MongoCheckpointStore
 from mnc.mongo.checkpoints.requests import MongoRequests
 from mnc.mongo.connection.client import MongoConnection
-from mnc.mongo.read.change_source import MongoChangeSource
-from mnc.mongo.read.documents import MongoDocuments
+from mnc.mongo.documents.chunks import MongoDocuments
 from mnc.nats.buckets.complete_messages import CompleteMessages
 from mnc.nats.config.bucket_config import WantedBucket
 from mnc.nats.config.stream_info import StreamConfig

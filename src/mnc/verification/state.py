@@ -45,7 +45,7 @@ class VerificationProgress(NamedTuple):
     snapshot_at: StreamSeq = NO_MESSAGE
     """The sequence number of the last `snapshotBegin` event."""
     after: str = ""
-    """The key up to which the collection was compared; see `mnc.mongo.read.documents`."""
+    """The key up to which the collection was compared; see `mnc.mongo.documents.chunks`."""
     until: str = ""
     """The highest `_id` to read, encoded like `after`. Empty until it is known."""
     documents: int = 0

@@ -64,11 +64,11 @@ from mnc.model import (
     Snapshot,
     StreamSeq,
 )
+from mnc.mongo.changes.change_source import MongoChangeSource
+from mnc.mongo.changes.change_stream import StartAt
 from mnc.mongo.checkpoints.checkpoint_store import MongoCheckpointStore
-from mnc.mongo.read.change_source import MongoChangeSource
-from mnc.mongo.read.change_stream import StartAt
-from mnc.mongo.read.documents import Chunk, MongoDocuments
-from mnc.mongo.read.scan import Scan, Step
+from mnc.mongo.documents.chunks import Chunk, MongoDocuments
+from mnc.mongo.documents.scan import Scan, Step
 from mnc.nats.connection.stream_api import StreamMessage
 from mnc.nats.markers.position_markers import LastPositions
 from mnc.nats.read.tail import MessageSource

@@ -20,11 +20,11 @@ from tests.support.waiting import wait_until
 from mnc.config import NO_PIPELINE
 from mnc.config.change_streams import CaptureOptions
 from mnc.model import ClusterTime, Namespace
+from mnc.mongo.changes.change_source import MongoChangeSource
+from mnc.mongo.changes.cursor import ChangeCursor
 from mnc.mongo.connection.client import MongoConnection
+from mnc.mongo.documents.chunks import MongoDocuments
 from mnc.mongo.pymongo_internals import liveness
-from mnc.mongo.read.change_source import MongoChangeSource
-from mnc.mongo.read.cursor import ChangeCursor
-from mnc.mongo.read.documents import MongoDocuments
 
 _ALL = [{"$changeStream": {}}]
 _NO_HEARTBEATS = "&heartbeatFrequencyMS=600000"

@@ -17,9 +17,9 @@ from tests.support.login_server import aws_login, login_server, token_login
 
 from mnc.config.change_streams import CaptureOptions
 from mnc.errors import ConfigError, SourceRefusedError, SourceUnavailableError
+from mnc.mongo.changes.change_source import MongoChangeSource
 from mnc.mongo.connection.client import MongoConnection
 from mnc.mongo.connection.login import explain_login
-from mnc.mongo.read.change_source import MongoChangeSource
 
 _TIMEOUT_S = 30
 

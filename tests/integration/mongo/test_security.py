@@ -20,11 +20,11 @@ from mnc.config import load_settings
 from mnc.config.change_streams import CaptureOptions
 from mnc.errors import ConfigError, SourceError, SourceUnavailableError
 from mnc.model import Epoch, Namespace, StreamSeq
+from mnc.mongo.changes.change_source import MongoChangeSource
+from mnc.mongo.changes.cursor import ChangeCursor
 from mnc.mongo.checkpoints.checkpoint_store import MongoCheckpointStore
 from mnc.mongo.connection.client import MongoConnection
 from mnc.mongo.pymongo_internals import liveness
-from mnc.mongo.read.change_source import MongoChangeSource
-from mnc.mongo.read.cursor import ChangeCursor
 from mnc.position.model import LaneProgress, Position
 
 pytestmark = pytest.mark.own_topology

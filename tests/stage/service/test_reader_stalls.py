@@ -14,7 +14,7 @@ from trio_util import run_and_cancelling
 
 from mnc.capture.progress import BACKPRESSURE_STALL_S, STALL_S
 from mnc.errors import Reason, SourceUnavailableError
-from mnc.mongo.read.change_stream import Reply
+from mnc.mongo.changes.change_stream import Reply
 from mnc.service.reader_stalls import ReaderStallWatch
 
 _NOTICED_S = STALL_S + 15

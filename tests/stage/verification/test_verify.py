@@ -17,7 +17,7 @@ from mnc.encode.event import Encoder
 from mnc.encode.subject import SubjectTemplate
 from mnc.errors import NatsRefusedError, NatsUnavailableError, SourceUnavailableError
 from mnc.model import ResumeToken, Rewind, Snapshot, StreamSeq
-from mnc.mongo.read.change_stream import Reply
+from mnc.mongo.changes.change_stream import Reply
 from mnc.nats.connection.stream_api import StreamMessage
 from mnc.nats.markers.position_markers import LastPositions
 from mnc.position.model import Position, StreamPosition

@@ -6,7 +6,7 @@ from mnc.capture.byte_budget import ByteBudget, ReplyShare
 from mnc.capture.demultiplex import FIRST_BATCH_SIZE, REPLY_TARGET_BYTES
 from mnc.capture.pace import Pace
 from mnc.model import ResumeToken
-from mnc.mongo.read.change_stream import Reply
+from mnc.mongo.changes.change_stream import Reply
 from mnc.nats.writers.batch import MAX_BATCH_EVENTS
 
 _MIB = 1024 * 1024

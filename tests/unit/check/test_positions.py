@@ -8,7 +8,7 @@ from mnc.check.positions import position_findings
 from mnc.config import load_settings
 from mnc.errors import CheckpointRefusedError, NatsRefusedError
 from mnc.model import ClusterTime, ResumeToken, StreamSeq
-from mnc.mongo.read.oplog_growth import OplogSize
+from mnc.mongo.oplog.growth import OplogSize
 from mnc.position.model import LaneProgress, Marker, Position, StreamPosition
 
 _NOW = ClusterTime(1_800_000_000, 1)

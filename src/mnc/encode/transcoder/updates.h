@@ -1,4 +1,4 @@
-/* Finds the updates whose documents mnc.mongo.read.update_lookup adds. */
+/* Finds the updates whose documents mnc.mongo.changes.update_lookup adds. */
 
 #pragma once
 

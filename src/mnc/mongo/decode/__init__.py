@@ -4,5 +4,5 @@
 | --- | --- |
 | `decoding` | a cursor's fields at once, and its events lazily |
 | `incremental_decoder` | large documents, without holding the GIL for long |
-| `raw_documents` | single fields, read or replaced without decoding |
+| `raw_documents` | documents that stay BSON, and their fields, read or replaced without decoding |
 """

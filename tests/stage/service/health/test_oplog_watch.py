@@ -14,8 +14,8 @@ from tests.stage.service.health.running import codes, running
 from tests.support.exposed import exposed
 
 from mnc.model import ClusterTime
-from mnc.mongo.read.oplog_growth import OplogSize
-from mnc.mongo.read.oplog_window import find_oplog_start, is_ending
+from mnc.mongo.oplog.growth import OplogSize
+from mnc.mongo.oplog.window import find_oplog_start, is_ending
 
 _HOUR = 3600
 

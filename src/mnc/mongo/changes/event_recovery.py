@@ -6,7 +6,7 @@ set, `ResumingCursor` first reads events one by one, until the failing event is 
 can't do that, so a binary search isolates the event there.
 
 An oversized event is then read field by field, and an unreadable oplog entry is skipped if no
-collection needs it; `mnc.mongo.read.unreadable_events` has these techniques. Any other error is
+collection needs it; `mnc.mongo.changes.unreadable_events` has these techniques. Any other error is
 raised, but only once the good events have been delivered.
 """
 
@@ -17,12 +17,12 @@ from bson.timestamp import Timestamp
 from pymongo.errors import OperationFailure
 
 from mnc.model import ALL_DATABASES, ResumeToken
+from mnc.mongo.changes import unreadable_events
+from mnc.mongo.changes.change_pipeline import ChangePipeline, token_of
+from mnc.mongo.changes.cursor import ChangeCursor, CursorReply
 from mnc.mongo.connection import failures
 from mnc.mongo.connection.client import MongoConnection
 from mnc.mongo.decode.decoding import Document
-from mnc.mongo.read import unreadable_events
-from mnc.mongo.read.change_pipeline import ChangePipeline, token_of
-from mnc.mongo.read.cursor import ChangeCursor, CursorReply
 
 
 @dataclass(slots=True)

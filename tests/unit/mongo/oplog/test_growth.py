@@ -4,7 +4,7 @@ import math
 
 import pytest
 
-from mnc.mongo.read.oplog_growth import OplogGrowth, OplogSize
+from mnc.mongo.oplog.growth import OplogGrowth, OplogSize
 
 
 @pytest.mark.parametrize(

@@ -11,11 +11,12 @@ from pymongo.errors import BulkWriteError, NetworkTimeout, OperationFailure
 
 from mnc.config.change_streams import CaptureOptions
 from mnc.model import ClusterTime, ResumeToken
+from mnc.mongo.changes.cursor import CursorReply
+from mnc.mongo.changes.sharded_events import ShardedEvents, repeats_last
+from mnc.mongo.changes.unreadable_events import read_large_event
 from mnc.mongo.checkpoints.batched_collection import _errors
 from mnc.mongo.decode.decoding import Events
-from mnc.mongo.read.cursor import RAW, CursorReply
-from mnc.mongo.read.sharded_events import ShardedEvents, repeats_last
-from mnc.mongo.read.unreadable_events import read_large_event
+from mnc.mongo.decode.raw_documents import RAW
 
 _LARGE = {"fullDocument", "fullDocumentBeforeChange", "updateDescription"}
 

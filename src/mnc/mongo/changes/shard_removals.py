@@ -19,7 +19,7 @@ from pymongo.errors import NetworkTimeout, OperationFailure
 from mnc.model import ALL_DATABASES, ClusterTime
 from mnc.mongo.connection.client import MongoConnection
 from mnc.mongo.connection.read_member import ReadMember
-from mnc.mongo.read.cursor import RAW
+from mnc.mongo.decode.raw_documents import RAW
 
 _TIMEOUT_S: Final = 10
 _POLL_S: Final = 10

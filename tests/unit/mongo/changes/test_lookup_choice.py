@@ -2,7 +2,7 @@
 
 import pytest
 
-from mnc.mongo.read.lookup_choice import LookupChoice, Workload
+from mnc.mongo.changes.lookup_choice import LookupChoice, Workload
 
 _BACKLOG = Workload(events=500, updates=500)
 _LONE = Workload(events=1, updates=1)

@@ -15,10 +15,10 @@ from tests.support.missing import require_compiled_encoder
 from tests.unit.encode.bson_values import damaged
 
 from mnc.encode.raw_events import find_updates, read_id
+from mnc.mongo.changes.update_lookup import search_updates
 from mnc.mongo.decode.decoding import Events
-from mnc.mongo.read import document_lookup
-from mnc.mongo.read.document_lookup import CannotLookUpError, id_of
-from mnc.mongo.read.update_lookup import search_updates
+from mnc.mongo.documents import document_lookup
+from mnc.mongo.documents.document_lookup import CannotLookUpError, id_of
 
 require_compiled_encoder()
 

@@ -10,9 +10,9 @@ import pytest
 
 from mnc.errors import PositionLostError
 from mnc.model import ClusterTime
+from mnc.mongo.changes import shard_removals
+from mnc.mongo.changes.shard_removals import ShardRemovals
 from mnc.mongo.connection import failures
-from mnc.mongo.read import shard_removals
-from mnc.mongo.read.shard_removals import ShardRemovals
 
 
 def _at(seconds):

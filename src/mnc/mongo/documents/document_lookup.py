@@ -1,7 +1,7 @@
 """Fetch many documents by `_id`, in few round trips. Blocking, so use it in a thread.
 
-Updates without their document (`mnc.mongo.read.update_lookup`) and documents that may have moved to
-another shard (`mnc.mongo.read.sharded_events`) are both looked up here.
+Updates without their document (`mnc.mongo.changes.update_lookup`) and documents that may have moved
+to another shard (`mnc.mongo.changes.sharded_events`) are both looked up here.
 
 Each collection needs one query with `$in`. A reply of a change stream often concerns dozens of
 collections, so the queries of one database are combined with `$unionWith` into a single command.
@@ -36,8 +36,8 @@ from mnc.mongo.connection.failures import DENIED
 from mnc.mongo.connection.read_member import ReadMember
 from mnc.mongo.decode.decoding import Document
 from mnc.mongo.decode.incremental_decoder import Span, as_document, elements
-from mnc.mongo.read.cursor import RAW
-from mnc.mongo.read.paging import read_all, read_all_bson
+from mnc.mongo.decode.raw_documents import RAW
+from mnc.mongo.documents.paging import read_all, read_all_bson
 
 RawId: TypeAlias = bytes
 """The BSON of a document that has only the field `_id`."""
