@@ -8,7 +8,7 @@ from mnc.config import Selection
 from mnc.model import NO_MESSAGE, GroupId, GroupRecord, Namespace, ResumeToken
 from mnc.mongo.checkpoints.checkpoint_store import MongoCheckpointStore
 from mnc.mongo.checkpoints.group_register import MongoGroupRegister
-from mnc.mongo.checkpoints.heartbeats import MongoHeartbeats, Usage
+from mnc.mongo.checkpoints.heartbeats import ConnectorConfig, MongoHeartbeats
 from mnc.mongo.discovery.collections import MongoDiscoverySource
 from mnc.mongo.discovery.contents import checkpoint_collections
 from mnc.position.model import LaneProgress, Position
@@ -34,7 +34,7 @@ async def test_checkpoint_collections_are_told_from_similar_and_empty_ones(mongo
     await store("position").create(users, first)
     await store("loss").losses.record(Kind.STREAM_LOST, users, since_s=1, until_s=2)
     heartbeats = MongoHeartbeats(mongo_connection, collection="heartbeat")
-    await heartbeats.challenge(Usage(["users"], None), streams=["cs"])
+    await heartbeats.ping(ConnectorConfig(["users"], None), streams=["cs"])
     register = MongoGroupRegister(mongo_connection, collection="group", cluster="a", stream="cs")
     await register.store(
         GroupRecord(group=GroupId("g"), generation=1, voters=frozenset(), state=b"")

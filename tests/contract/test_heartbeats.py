@@ -4,7 +4,7 @@ import trio
 from tests.contract.stores import TOKENS_COLLECTION
 from tests.support.servers import skipped_on_mongos
 
-from mnc.mongo.checkpoints.heartbeats import MongoHeartbeats, Usage
+from mnc.mongo.checkpoints.heartbeats import ConnectorConfig, MongoHeartbeats
 
 
 @skipped_on_mongos("it has no profiler")
@@ -22,7 +22,13 @@ async def test_reading_heartbeats_examines_no_other_document(
     await trio.to_thread.run_sync(db[TOKENS_COLLECTION].insert_many, [{"_id": it} for it in others])
     for stream in ("0", "cs", "übrige"):
         await heartbeats.write(
-            stream, "9:00", Usage(["users"], None), streams=(), awaits=(), conflict=None, expired=()
+            stream,
+            "9:00",
+            ConnectorConfig(["users"], None),
+            streams=(),
+            awaits=(),
+            conflict=None,
+            expired=(),
         )
     await trio.to_thread.run_sync(db.command, {"profile": 2})
     found = await heartbeats.read()

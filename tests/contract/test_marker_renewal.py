@@ -23,7 +23,7 @@ from mnc.nats.markers.released_markers import ReleasedMarkers
 from mnc.nats.read import distance_estimator
 from mnc.nats.read.lookup import MessageLookup
 from mnc.position.model import Marker, Position
-from mnc.service.stream_upkeep import keep_renewing_markers, keep_renewing_release_markers
+from mnc.service.stream_upkeep import keep_renewing_markers, keep_renewing_retirement_markers
 
 pytestmark = [pytest.mark.usefixtures("deadline"), on_fake_server_too]
 
@@ -448,18 +448,18 @@ async def test_a_dropped_collections_marker_does_not_expire_while_an_older_marke
 async def test_the_marker_that_records_the_cleanup_of_dropped_collections_is_renewed(
     jetstream, nats_session, nursery
 ):
-    """The release marker is rewritten regularly, so that the stream's `max_age` can't remove it.
+    """The retirement marker is rewritten regularly, so that the stream's `max_age` can't remove it.
 
-    After a collection is dropped, mnc deletes its checkpoint and its marker. One release marker per
-    database records up to which position the events of such collections were published. If it
+    After a collection is dropped, mnc deletes its checkpoint and its marker. One retirement marker
+    per database records up to which position the events of such collections were published. If it
     expired and the checkpoint collection were lost too, mnc could publish those events again.
     """
     await jetstream.port.ensure()
     await jetstream.amend({"max_age": 4 * _S, "duplicate_window": _S})
     api = StreamApi(nats_session, stream=jetstream.name)
     markers = ReleasedMarkers(api, StreamSubjects(api.stream))
-    await markers.note_release(Marker(position=Position(token=token(5)), database="shop"))
-    nursery.start_soon(keep_renewing_release_markers, markers, lambda: ["shop"])
+    await markers.note_retirement(Marker(position=Position(token=token(5)), database="shop"))
+    nursery.start_soon(keep_renewing_retirement_markers, markers, lambda: ["shop"])
     await _wait_for_marker_after(jetstream, 1, "%24released%2Eshop")
     (found,) = await jetstream.port.markers()
     assert (found.position.token, found.is_released) == (token(5), True)

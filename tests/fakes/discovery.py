@@ -11,7 +11,7 @@ from mnc.model import Namespace
 from mnc.mongo.changes.change_stream import StartAt
 from mnc.service.arrivals import Arrivals
 from mnc.service.discovery import DatabaseDiscovery
-from mnc.service.release import Releaser
+from mnc.service.retirement import Retirer
 from mnc.telemetry.lane import DiscoveryTelemetry
 from mnc.telemetry.metrics import Metrics
 
@@ -28,7 +28,7 @@ def discover(selection, known, *, oplog, store, stream=None, **parts):
             requests=None,  # `SingleInstance` runs the tests that need requests
             settings_of=settings_of,
         ),
-        "releaser": Releaser(
+        "retirer": Retirer(
             key_of=lambda it: it.key(home=DATABASE),
             store=store,
             markers_of=lambda _: markers,

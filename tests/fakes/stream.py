@@ -30,7 +30,7 @@ from mnc.position.vanished import StreamHistory
 
 _MAX_PAYLOAD_BYTES = 1024 * 1024
 
-RELEASE_MARKER = "$released"
+RETIREMENT_MARKER = "$released"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -217,10 +217,10 @@ class FakeStream:
         """Return no markers; only `StreamView` sees other streams."""
         return ()
 
-    async def release_markers(self, database, *, in_all_streams):
-        """See `JetStream.release_markers`, which usually answers from its cache."""
+    async def retirement_markers(self, database, *, in_all_streams):
+        """See `JetStream.retirement_markers`, which usually answers from its cache."""
         del database, in_all_streams
-        found = self.marker(RELEASE_MARKER)
+        found = self.marker(RETIREMENT_MARKER)
         return [] if found is None else [found.marker]
 
     async def has_lost_markers(self):
@@ -363,7 +363,7 @@ class FakeStream:
                 it
                 for it in self.messages
                 if isinstance(it.content, StreamPosition)
-                and (not it.content.marker.is_released or it.collection == RELEASE_MARKER)
+                and (not it.content.marker.is_released or it.collection == RETIREMENT_MARKER)
             ]
         )
         self._removed_seq = self._last_seq
@@ -373,7 +373,7 @@ class FakeStream:
         """Remove the markers of collections that were released at least `ttl_s` ago."""
         for name, it in list(self._markers.items()):
             age_s = unix_time() - self._messages[it.stream_seq].stored_at_s
-            if it.marker.is_released and name != RELEASE_MARKER and age_s >= ttl_s:
+            if it.marker.is_released and name != RETIREMENT_MARKER and age_s >= ttl_s:
                 del self._markers[name], self._messages[it.stream_seq]
                 self._stored = [m for m in self._stored if m.collection != name or not m.payload]
 
@@ -523,16 +523,16 @@ class FakeReleasedMarkers:
         is_removed = await self._stream.has_removed(stream_seq, not_before_s=not_before_s)
         return not is_removed and await self._stream.reaches_back(not_before_s)
 
-    async def renew_release_markers(self, databases):
+    async def renew_retirement_markers(self, databases):
         """Renew nothing, because the markers of a fake stream don't age."""
 
     async def can_expire(self):
         return True
 
-    async def note_release(self, marker):
-        last = await self._stream.read_position(RELEASE_MARKER)
+    async def note_retirement(self, marker):
+        last = await self._stream.read_position(RETIREMENT_MARKER)
         if last is None or last.position.token < marker.position.token:
-            await self._replace(RELEASE_MARKER, marker, 0 if last is None else last.stream_seq)
+            await self._replace(RETIREMENT_MARKER, marker, 0 if last is None else last.stream_seq)
 
     async def expire(self, collection, *, before):
         last = await self._stream.read_position(collection)

@@ -65,13 +65,13 @@ class StreamView:
         others = [it for it in self._account.values() if it is not self._stream]
         return [marker for it in others for marker in await it.markers()]
 
-    async def release_markers(self, database, *, in_all_streams):
-        """See `JetStream.release_markers`."""
+    async def retirement_markers(self, database, *, in_all_streams):
+        """See `JetStream.retirement_markers`."""
         others = [it for it in self._account.values() if in_all_streams and it is not self._stream]
         return [
             marker
             for it in (self._stream, *others)
-            for marker in await it.release_markers(database, in_all_streams=False)
+            for marker in await it.retirement_markers(database, in_all_streams=False)
         ]
 
     async def publish(self, batch):

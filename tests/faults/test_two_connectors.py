@@ -54,7 +54,7 @@ def test_globs_skip_the_checkpoints_of_another_connector(deploy):
 
 
 def test_a_second_connector_yields_to_the_last_release(deploy, start_own_nats):
-    """That release knows no challenges, but answers one. It isn't disturbed by it, either."""
+    """That release knows no pings, but answers one. It isn't disturbed by it, either."""
     deployment = deploy(collections=("users",))
     first = deployment.start_ready(**released_version(LAST_RELEASE))
     other_nats = {"NATS_SERVER_URL": start_own_nats().url}

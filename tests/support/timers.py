@@ -45,8 +45,8 @@ TIMERS = {
     "quiet checkpoints": {"lane.idle_lanes.ROUND_S": 3, "lane.idle_lanes._CHECK_S": 1},
     "releases": {
         "nats.markers.released_markers._RELEASED_TTL": "2s",
-        "service.release_loop._RELEASE_AFTER_S": 2,
-        "service.release_loop._RELEASE_INTERVAL_S": 1,
+        "service.retirement_loop._RELEASE_AFTER_S": 2,
+        "service.retirement_loop._RELEASE_INTERVAL_S": 1,
     },
     "replicas": {"service.stream_monitor._RESTART_S": 2},
     "requests": {"service.request_polling._INTERVAL_S": 0.5},

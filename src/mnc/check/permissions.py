@@ -50,9 +50,13 @@ def _denied(
     """Return the denied subjects, grouped by their consequence, the worst first."""
     wanted = (it for _, permissions in permissions_by_feature(use) for it in permissions)
     groups = dict[tuple[str, str], tuple[Permission, list[str]]]()
-    for it in sorted(wanted, key=lambda it: it.need.value):
-        if denied := denied_subjects(granted.get(it.action) or {}, map(sent, it.subjects)):
-            _, subjects = groups.setdefault((it.action, it.without), (it, []))
+    for permission in sorted(wanted, key=lambda it: it.need.value):
+        if denied := denied_subjects(
+            granted.get(permission.action) or {}, map(sent, permission.subjects)
+        ):
+            _, subjects = groups.setdefault(
+                (permission.action, permission.without), (permission, [])
+            )
             subjects.extend(denied)
     return [it._replace(subjects=subjects) for it, subjects in groups.values()]
 

@@ -19,7 +19,7 @@ from mnc.mongo.checkpoints.checkpoint_store import MongoCheckpointStore
 from mnc.mongo.checkpoints.requests import MongoRequests
 from mnc.mongo.connection.client import MongoConnection
 from mnc.mongo.documents.chunks import collection_kinds
-from mnc.nats.markers.history import History
+from mnc.nats.markers.event_location import EventLocation
 from mnc.nats.read.lookup import MessageLookup
 
 _NATS_TIMEOUT_S = 5.0
@@ -104,16 +104,16 @@ async def _unknown(settings: Settings, named: Iterable[Namespace]) -> Sequence[N
 async def has_existed(settings: Settings, requests: MongoRequests, namespace: Namespace) -> bool:
     """Return whether a name without a checkpoint is a collection's, rather than misspelt.
 
-    A release record covers every name that matches its globs, and lists only the latest released
+    A retirement record covers every name that matches its globs, and lists only the latest released
     ones. Earlier ones are recognised by their events, if NATS answers. Raises CheckpointError.
     """
     if await requests.was_released_recently(namespace) or await requests.exists(namespace):
         return True
     stream, has_events = settings.stream_of(namespace), False
-    history = History.assumed(settings.subjects_of(stream), settings.key_of(namespace))
+    location = EventLocation.assumed(settings.subjects_of(stream), settings.key_of(namespace))
     try:
         async with connected_stream(settings, "mnc", _NATS_TIMEOUT_S, stream=stream) as api:
-            has_events = any(await MessageLookup(api).last(history.filters))
+            has_events = any(await MessageLookup(api).last(location.filters))
     except* NatsError:
         pass  # these commands only require access to MongoDB
     return has_events

@@ -27,7 +27,7 @@ from mnc.config.selection import is_glob
 from mnc.dead_letters.discard import discard_letters
 from mnc.dead_letters.letter import id_of, shown_key
 from mnc.dead_letters.retry import QUERY_CHARS, Retried, find_letters, retry_all
-from mnc.dead_letters.search import batches, history_of, own_letters
+from mnc.dead_letters.search import batches, location_of, own_letters
 from mnc.encode.dead_letter import ERROR_HEADER
 from mnc.errors import ConfigError, NatsRefusedError
 from mnc.json_text import to_json
@@ -151,9 +151,9 @@ async def _list(
     read, home = settings.subjects_of(settings.nats_stream_name).read, settings.mongo_database
     count = 0
     async with connected_stream(settings, "mnc dead-letters", timeout_s) as api:
-        history = None if collection is None else history_of(settings, collection)
-        async for batch in batches(api, history):
-            messages = own_letters(batch, history)
+        location = None if collection is None else location_of(settings, collection)
+        async for batch in batches(api, location):
+            messages = own_letters(batch, location)
             count += len(messages)
             if messages and sys.stdout.isatty() and not as_json:
                 rows = (_cells(message, read, home) for message in messages)

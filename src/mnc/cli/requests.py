@@ -90,7 +90,7 @@ class Request:
     no_checkpoint: Callable[[str, str], CheckpointRefusedError] = unwatched
     """Returns the error for a collection without a checkpoint, given its name and its stream."""
     is_lost_with_checkpoint: bool = True
-    """Whether the request fails if its checkpoint disappears without a release."""
+    """Whether the request fails if its checkpoint disappears without a retirement."""
     shows_progress: bool = True
     """Whether to show a backfill's progress while waiting, and to warn if nothing happens."""
 
@@ -259,7 +259,7 @@ async def _wait(
             await trio.sleep(min(max(waited_s / 10, _SHORTEST_POLL_S), _LONGEST_POLL_S))
     if request.is_lost_with_checkpoint and await requests.released_until(namespace) is None:
         raise _dropped()
-    return request.done, None  # a release waits for all requests
+    return request.done, None  # a retirement waits for all requests
 
 
 def _dropped() -> CheckpointRefusedError:

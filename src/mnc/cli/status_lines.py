@@ -109,10 +109,12 @@ def count_cell(count: int | None) -> str:
 def filter_section(collections: Iterable[CollectionStatus], home: str) -> Section:
     """Return a row for each filter of each collection. Only a query counts what it drops."""
     rows = []
-    for it in collections:
-        for setting, value in it.get("filters", {}).items():
-            count = it.get("events_dropped_by_query") if setting == "MONGO_QUERY" else None
-            rows.append((without_home(it["collection"], home), setting, count_cell(count), value))
+    for collection in collections:
+        for setting, value in collection.get("filters", {}).items():
+            count = collection.get("events_dropped_by_query") if setting == "MONGO_QUERY" else None
+            rows.append(
+                (without_home(collection["collection"], home), setting, count_cell(count), value)
+            )
     return Section("filters", ("collection", "setting", "dropped", "value"), rows)
 
 
@@ -123,13 +125,13 @@ def request_section(collections: Iterable[CollectionStatus], home: str) -> Secti
     rows = [
         (
             without_home(name, home),
-            it["action"],
-            it["state"],
-            count_cell(it.get("count")),
-            it.get("ended_at", "-"),
-            it.get("error", "-"),
+            request["action"],
+            request["state"],
+            count_cell(request.get("count")),
+            request.get("ended_at", "-"),
+            request.get("error", "-"),
         )
-        for name, it in found
+        for name, request in found
     ]
     return Section("requests", ("collection", "request", "state", "count", "ended", "error"), rows)
 

@@ -27,7 +27,7 @@ from mnc.nats.buckets.complete_messages import CompleteMessages
 from mnc.nats.config.subject_patterns import disjoint
 from mnc.nats.connection.session import NatsSession
 from mnc.nats.connection.stream_api import StreamApi, StreamMessage
-from mnc.nats.markers.history import History, find_history, find_mixed_histories
+from mnc.nats.markers.event_location import EventLocation, locate_changed_subjects, locate_events
 from mnc.nats.read.lookup import MessageLookup
 from mnc.nats.read.tail import MessageSource, StreamFollower
 from mnc.tail.filters import DocumentMessages, SelectedMessages
@@ -98,17 +98,17 @@ def tail(
     # Only old events can have the subjects of an earlier NATS_SUBJECT.
     find = partial(_find, settings, subjects, collection, document_id, waits=until_now)
     found = () if start is None else trio.run(find)
-    mixed = [history for history in found if history.is_mixed]
+    changed = [location for location in found if location.subject_has_changed]
     dead_letters: Sequence[str] = ()
     of_document: Sequence[str] = ()
     conditions = list[Callable[[StreamMessage], bool]]()
     if collection is not None:
-        history = found[0] if found else History.assumed(subjects, collection)
-        dead_letters = history.dead_letter_filters
-        filters = [*history.filters, *dead_letters]
-        conditions.append(partial(_belongs_to, history))
+        location = found[0] if found else EventLocation.assumed(subjects, collection)
+        dead_letters = location.dead_letter_filters
+        filters = [*location.filters, *dead_letters]
+        conditions.append(partial(_belongs_to, location))
     if document_id is not None:
-        messages = DocumentMessages(ids_written_as(document_id), subjects, mixed)
+        messages = DocumentMessages(ids_written_as(document_id), subjects, changed)
         filters = disjoint([*messages.filters(collection), *dead_letters])
         of_document = messages.exact_filters(collection)
         conditions.append(messages.has)
@@ -133,11 +133,11 @@ def tail(
     )
 
 
-def _belongs_to(history: History, message: StreamMessage) -> bool:
+def _belongs_to(location: EventLocation, message: StreamMessage) -> bool:
     """Return whether a message that a collection's filters select is from that collection."""
     if CAUSE_HEADER in message.headers:
-        return history.has_dead_letter(message)
-    return not history.is_mixed or history.has(message)
+        return location.has_dead_letter(message)
+    return not location.subject_has_changed or location.has(message)
 
 
 async def _show(
@@ -183,21 +183,24 @@ async def _find(
     document_id: str | None,
     *,
     waits: bool,
-) -> Sequence[History]:
-    """Return the history of `collection`, or else all mixed histories; none if NATS can't tell.
+) -> Sequence[EventLocation]:
+    """Locate the events of `collection`, or else of all collections whose subject has changed.
 
     A filter that is built from the current subjects would miss events under earlier settings.
-    With `waits`, an outage of NATS is waited out, so that a complete history is printed or none.
+    The result is empty if NATS can't tell. With `waits`, an outage of NATS is waited out, so that a
+    complete history is printed or none.
     """
-    found: Sequence[History] | None = () if collection is None and document_id is None else None
+    found: Sequence[EventLocation] | None = (
+        () if collection is None and document_id is None else None
+    )
     has_told = False
     while found is None:
         try:
             async with connected_stream(settings, "mnc tail", _ANSWER_S) as api:
                 if collection is None:
-                    found = await find_mixed_histories(api, subjects)
+                    found = await locate_changed_subjects(api, subjects)
                 else:
-                    found = [await find_history(api, subjects, collection)]
+                    found = [await locate_events(api, subjects, collection)]
         except* StreamMissingError:
             found = ()  # `next_events` waits until the stream exists
         except* NatsError as errors:
@@ -247,8 +250,8 @@ async def _why_quiet(session: NatsSession, subjects: StreamSubjects, collection:
         return reason
     api = StreamApi(session, stream=subjects.stream, timeout_s=_ANSWER_S)
     with suppress(NatsError):  # `next_events` reports the error
-        history = await find_history(api, subjects, collection)
-        filters = [*history.filters, *history.dead_letter_filters]
+        location = await locate_events(api, subjects, collection)
+        filters = [*location.filters, *location.dead_letter_filters]
         if not any(await MessageLookup(api).last(filters)):
             return f"stream {subjects.stream} has no events of {collection} yet"
     return ""

@@ -46,7 +46,7 @@ async def _keys(api: StreamApi, workers: Sequence[Worker]) -> set[str]:
     for subject in await api.subjects(marker_subject(api.stream)):
         with suppress(ValueError):
             name = decode_name(subject.partition(".")[2])
-            if isinstance(name, str) and not name.startswith("$"):  # not a release marker
+            if isinstance(name, str) and not name.startswith("$"):  # not a retirement marker
                 keys.add(name)
     for worker in workers:
         if any(it.deliveries for it in worker.consumers):

@@ -3,14 +3,14 @@
 from collections.abc import Sequence
 
 from mnc.config import Settings
-from mnc.dead_letters.search import history_of, visit
+from mnc.dead_letters.search import location_of, visit
 from mnc.encode.subject import dead_letter_subject
 from mnc.errors import NatsRefusedError
 from mnc.model import StreamSeq
 from mnc.nats import removal
 from mnc.nats.connection.stream_api import StreamApi, StreamMessage
-from mnc.nats.markers.history import (
-    History,
+from mnc.nats.markers.event_location import (
+    EventLocation,
     database_of,
 )
 from mnc.nats.read.lookup import MessageLookup
@@ -21,16 +21,16 @@ async def discard_letters(
     settings: Settings, api: StreamApi, sequences: Sequence[int], collection: str | None
 ) -> int:
     """Remove the dead letters with these `sequences`, or all if it is empty; return how many."""
-    history = None if collection is None else history_of(settings, collection)
+    location = None if collection is None else location_of(settings, collection)
     if sequences:
-        return await _discard_named(api, [*dict.fromkeys(map(StreamSeq, sequences))], history)
-    return await (_discard_all(api) if history is None else _discard_collection(api, history))
+        return await _discard_named(api, [*dict.fromkeys(map(StreamSeq, sequences))], location)
+    return await (_discard_all(api) if location is None else _discard_collection(api, location))
 
 
 async def _discard_named(
-    api: StreamApi, stream_seqs: Sequence[StreamSeq], history: History | None
+    api: StreamApi, stream_seqs: Sequence[StreamSeq], location: EventLocation | None
 ) -> int:
-    """Remove these messages if all are dead letters, and of the collection with this `history`."""
+    """Remove these messages if all are dead letters, and of the collection with this `location`."""
     lookup, beginning = MessageLookup(api), dead_letter_subject(api.stream).removesuffix("*")
     found = dict[StreamSeq, str]()
     for stream_seq in stream_seqs:
@@ -40,9 +40,9 @@ async def _discard_named(
                 f"nothing was removed: message {stream_seq} is not a dead letter",
                 remedy="`mnc dead-letters` lists the dead letters",
             )
-        if history is not None and not (
-            message.subject in history.dead_letter_filters
-            and history.has_dead_letter(await lookup.whole(message) or message)
+        if location is not None and not (
+            message.subject in location.dead_letter_filters
+            and location.has_dead_letter(await lookup.whole(message) or message)
         ):
             raise NatsRefusedError(
                 f"nothing was removed: message {stream_seq} is a dead letter of another collection",
@@ -65,18 +65,18 @@ async def _discard_all(api: StreamApi) -> int:
     return len(present)
 
 
-async def _discard_collection(api: StreamApi, history: History) -> int:
+async def _discard_collection(api: StreamApi, location: EventLocation) -> int:
     """Remove a collection's dead letters, but no others on the same subjects; return how many."""
     present, databases = dict[StreamSeq, str](), dict[StreamSeq, str | None]()
 
     def note(message: StreamMessage) -> None:
         present[message.stream_seq] = message.subject
-        if history.has_dead_letter(message):
+        if location.has_dead_letter(message):
             databases[message.stream_seq] = database_of(message)
 
-    await visit(api, history, note)
-    names = sorted(f"{it}.{history.collection}" for it in set(databases.values()) if it)
-    if not history.namespace.database and len(names) > 1:
+    await visit(api, location, note)
+    names = sorted(f"{it}.{location.collection}" for it in set(databases.values()) if it)
+    if not location.namespace.database and len(names) > 1:
         raise NatsRefusedError(
             "nothing was removed: the collection name is ambiguous, because there are dead "
             f"letters of {printable(', '.join(names))}",

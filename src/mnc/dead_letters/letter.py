@@ -8,7 +8,7 @@ from mnc.encode.document_id import Digest, decode_document_id, encode_document_i
 from mnc.encode.subject import NO_DOCUMENT
 from mnc.model import DOCUMENT_OPERATIONS, StreamSeq
 from mnc.nats.connection.stream_api import StreamMessage
-from mnc.nats.markers.history import (
+from mnc.nats.markers.event_location import (
     present_key,
 )
 from mnc.quoting import printable

@@ -13,7 +13,7 @@ from typing import Final
 
 from mnc.config import NO_QUERY, Settings
 from mnc.dead_letters.letter import Letter
-from mnc.dead_letters.search import batches, history_of, own_letters
+from mnc.dead_letters.search import batches, location_of, own_letters
 from mnc.encode.bson_json import to_extended_json
 from mnc.encode.document_id import encode_document_id
 from mnc.errors import MncError
@@ -22,9 +22,9 @@ from mnc.mongo.connection.client import MongoConnection
 from mnc.mongo.documents.chunks import MongoDocuments
 from mnc.nats import removal
 from mnc.nats.connection.stream_api import StreamApi
-from mnc.nats.markers.history import (
-    find_history,
+from mnc.nats.markers.event_location import (
     last_event_seqs,
+    locate_events,
 )
 from mnc.quoting import collection_argument
 
@@ -63,10 +63,10 @@ async def find_letters(
     read = settings.subjects_of(settings.nats_stream_name).read
     async with connect() as api:
         last = await api.last_seq()
-        history = None if collection is None else history_of(settings, collection)
-        async for messages in batches(api, history, after=after):
+        location = None if collection is None else location_of(settings, collection)
+        async for messages in batches(api, location, after=after):
             present |= {it.stream_seq: it.subject for it in messages}
-            letters += [Letter.of(it, read, home) for it in own_letters(messages, history)]
+            letters += [Letter.of(it, read, home) for it in own_letters(messages, location)]
     return letters, present, last
 
 
@@ -168,7 +168,7 @@ async def _outdated(
         own = [it for it in letters if it.collection == collection]
         last_seqs = await last_event_seqs(
             api,
-            await find_history(api, subjects, collection),
+            await locate_events(api, subjects, collection),
             {it.token: it.document_id for it in own},
             after=min(it.stream_seq for it in own),
         )

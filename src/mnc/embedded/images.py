@@ -67,10 +67,13 @@ def _prepare(
     client: _Client, settings: Settings, create: Collection[Namespace]
 ) -> ChangeStream[dict[str, Any]]:
     """Enable the images of the existing collections, and return the events of later ones."""
-    for it in create:
-        database = client[it.database]
-        if _needs_images(settings, it) and it.collection not in database.list_collection_names():
-            database.command({"create": it.collection, _OPTION: {"enabled": True}})
+    for namespace in create:
+        database = client[namespace.database]
+        if (
+            _needs_images(settings, namespace)
+            and namespace.collection not in database.list_collection_names()
+        ):
+            database.command({"create": namespace.collection, _OPTION: {"enabled": True}})
     events = client.watch([_NEW_NAMES], show_expanded_events=True)
     for name in client.list_database_names():
         for collection in client[name].list_collection_names():

@@ -11,7 +11,7 @@ let only one writer advance it.
 More terms: a collection's *owner* is the instance that runs its lane. *Discovery* finds the
 collections that match a glob. A *key-value bucket* is an optional NATS bucket that mirrors a
 collection, and is filled from the stream. A dropped collection is *released* when its marker and
-checkpoint are given up (see `release`).
+checkpoint are given up (see `retirement`).
 
 A *start* decides where a new lane continues, and stores that decision. It has two phases. First,
 `relocation` makes sure that the collection has a checkpoint, with any position and pause from
@@ -27,7 +27,7 @@ What is stored where
 | checkpoint | MongoDB, one for each collection and stream | later, in the background | see below |
 | extensions | MongoDB, one document for all | every 30 seconds | advance quiet checkpoints |
 | requests | the checkpoint's document | by operators | snapshot, rewind, cancel, pause, forget |
-| release record | MongoDB, one for each discovery | after a drop | replaces marker and checkpoint |
+| retirement record | MongoDB, one per discovery | after a drop | replaces marker and checkpoint |
 
 A batch consists of events followed by the next marker. It carries a *fence*: the sequence number
 that the collection's present marker must have, or JetStream rejects the batch. The driver *renews*
@@ -67,8 +67,8 @@ Invariants
 6. **A request is removed only after its effect is stored**, and a snapshot or a rewind contains
    its request's number. So a request is neither lost nor carried out twice (`requests`). A pause
    and a resume can be repeated.
-7. **A marker is removed only after a release record covers it.** No lane starts from a checkpoint
-   that the record has made obsolete (`release`).
+7. **A marker is removed only after a retirement record covers it.** No lane starts from a
+   checkpoint that the record has made obsolete (`retirement`).
 8. **An extension belongs to one save.** It is written only while the lane has stored every event
    that it has read, and that save has all of them. So it never spans a change, however late it is
    written, and any other write of the checkpoint ends it. It is kept until then, because the
@@ -164,7 +164,7 @@ A crash at each step
 | between a batch and its checkpoint | a lagging checkpoint | continues at the marker (4) |
 | before a request is removed | its number in the position | only removes the request (6) |
 | within `mnc forget` | the request, and maybe its marker | forgets the collection again (6) |
-| within a release | an obsolete checkpoint | doesn't start; discovery finishes the release (7) |
+| within a retirement | an obsolete checkpoint | doesn't start; discovery finishes it (7) |
 
 A process that only stalled is covered by the same rows: when it wakes up, its fence is invalid.
 `plan` explains each write of a start in the same way.
@@ -244,7 +244,7 @@ The modules, in reading order
 | `quiet_intervals` | where a rarely written collection continues after a restore |
 | `lost_snapshots` | how snapshots are repeated after the stream lost them |
 | `requests` | snapshots, rewinds and pauses |
-| `release` | dropped collections |
+| `retirement` | dropped collections |
 | `snapshots`, `new_names` | when a snapshot begins without a request |
 | `inputs`, `questions`, `plan` | what both phases of a start receive, may ask, and return |
 | `foreign` | positions of another database, owner or MongoDB, such as a clone |

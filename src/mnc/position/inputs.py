@@ -6,8 +6,8 @@ from typing import NamedTuple
 from mnc.errors import CheckpointUnavailableError, MncError
 from mnc.model import SINGLE_INSTANCE, Epoch, LostHistory, Namespace
 from mnc.position.model import SavedCheckpoint, StreamPosition
-from mnc.position.release import ReleaseRecord
 from mnc.position.requests import NO_REQUESTS, Requests
+from mnc.position.retirement import RetirementRecord
 from mnc.position.snapshots import Cause, SnapshotSetting, begins_snapshot
 
 
@@ -16,14 +16,14 @@ class Stored(NamedTuple):
 
     A previous owner may publish and save a checkpoint between the reads, which looks as if the
     stream had lost messages. That is safe: the checkpoint is moved back, which invariant 4 allows,
-    and at worst a bucket is rebuilt. A release stores its record before it deletes the checkpoint,
-    so if a release has deleted the checkpoint, the later read finds the record.
+    and at worst a bucket is rebuilt. A retirement stores its record before it deletes the
+    checkpoint, so if a retirement has deleted the checkpoint, the later read finds the record.
     """
 
     in_stream: StreamPosition | None = None
     checkpoint: SavedCheckpoint | None = None
     requests: Requests = NO_REQUESTS
-    release: ReleaseRecord | None = None
+    retirement: RetirementRecord | None = None
     is_removed: bool = False
     """Whether retention has removed the messages up to the checkpoint. The start derives this."""
 
@@ -84,11 +84,11 @@ class Policy:
 
 
 def is_released(stored: Stored, policy: Policy) -> bool:
-    """Return whether the release record makes the checkpoint obsolete, or explains its absence."""
-    if stored.release is None or policy.searched_in is None:
+    """Return whether a retirement makes the checkpoint obsolete, or explains its absence."""
+    if stored.retirement is None or policy.searched_in is None:
         return False
     found_after = None if stored.checkpoint is None else stored.checkpoint.found_after
-    return stored.release.is_obsolete(policy.namespace, found_after)
+    return stored.retirement.is_obsolete(policy.namespace, found_after)
 
 
 def check_not_released(stored: Stored, policy: Policy) -> None:

@@ -198,7 +198,7 @@ class Marker:
     """Whether only a glob matches the collection, and none of its documents was ever published; see
     `mnc.position.new_names`."""
     is_released: bool = False
-    """Whether the collection was dropped and released; see `mnc.position.release`."""
+    """Whether the collection was dropped and released; see `mnc.position.retirement`."""
 
     def moved_to(self, position: Position) -> "Marker":
         """Return the same marker at another position."""
@@ -371,8 +371,9 @@ class SavedCheckpoint:
     quiet_intervals: QuietIntervals = ()
     """Earlier quiet intervals, oldest first; see `mnc.position.quiet_intervals`."""
     found_after: ResumeToken | None = None
-    """If discovery found the collection while a `ReleaseRecord` covered its name, that record's
-    token. It shows that this checkpoint is newer than the release, and therefore not obsolete."""
+    """If discovery found the collection while a `RetirementRecord` covered its name, that record's
+    token. It shows that this checkpoint is newer than the retirement, and therefore not
+    obsolete."""
     hiding_digest: str | None = None
     """The `Policy.hiding_digest` of the collection's last start; None if unknown."""
     extended_from: ResumeToken | None = None
@@ -386,7 +387,7 @@ class SavedCheckpoint:
 
     @property
     def is_provisional(self) -> bool:
-        """Whether the checkpoint has never recorded a marker or a release.
+        """Whether the checkpoint has never recorded a marker or a retirement.
 
         A first checkpoint is stored before the markers are searched, often with the current time.
         So its position doesn't prove that the earlier changes are published anywhere.

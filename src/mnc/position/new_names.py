@@ -6,7 +6,7 @@ watch (`Cause.FIRST_WATCH`). Events such as a rename or a drop don't make a name
 backup would be published in its second night.
 
 The marker and the checkpoint record that a name is new, until the first batch with a document or a
-backfill. A record without that field counts as published. After a release, the release record
+backfill. A record without that field counts as published. After a retirement, the retirement record
 remembers which of the latest names were still new.
 """
 
@@ -30,6 +30,6 @@ def is_new_name(
     if checkpoint.stream_seq != NO_MESSAGE:
         has_later_events = bool(in_stream and checkpoint.position.token < in_stream.position.token)
         return checkpoint.is_new_name and not has_later_events
-    if stored.release is not None and policy.namespace in stored.release.recent:
-        return policy.namespace in stored.release.new_names
+    if stored.retirement is not None and policy.namespace in stored.retirement.recent:
+        return policy.namespace in stored.retirement.new_names
     return in_stream is None and not ask(WasPublishedElsewhere())

@@ -256,14 +256,14 @@ class ReportMarkerElsewhere:
 
 
 @dataclass(frozen=True)
-class ReportUnknownRelease:
-    """The collection may have been published up to `release`, but its checkpoint doesn't say so.
+class ReportUnknownRetirement:
+    """The collection may have been published up to `retirement`, but its checkpoint doesn't say so.
 
-    That follows a release, or the loss of the checkpoint. The changes between the two tokens are
+    That follows a retirement, or the loss of the checkpoint. The changes between the two tokens are
     skipped, or published again if `start` is the earlier one.
     """
 
-    release: ResumeToken
+    retirement: ResumeToken
     start: ResumeToken
 
 
@@ -278,7 +278,7 @@ Report = (
     | ReportOtherHiding
     | ReportAdoption
     | ReportMarkerElsewhere
-    | ReportUnknownRelease
+    | ReportUnknownRetirement
 )
 
 Step = (

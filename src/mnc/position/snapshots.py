@@ -57,3 +57,13 @@ def begins_snapshot(
             return has_versions or fills_gaps  # an outbox's messages have no old versions
         case _:
             assert_never(cause)
+
+
+def inherited_by_outbox(
+    lost_history: LostHistory,
+) -> tuple[SnapshotSetting, LostHistory]:
+    """Return what a section that publishes only inserts inherits from the general settings.
+
+    Its collection may be an outbox, whose messages an inherited snapshot would send again.
+    """
+    return "never", "stop" if lost_history == "snapshot" else lost_history

@@ -22,7 +22,7 @@ _CHECK_EVERY_S: Final = 10.0
 _RENEW_AGAIN_S: Final = 10.0
 """How long renewals pause after the stream has rejected one, for example because it is full."""
 
-_RENEW_RELEASE_MARKERS_EVERY_S: Final = 5.0
+_RENEW_RETIREMENT_MARKERS_EVERY_S: Final = 5.0
 
 _SWEEP_EVERY_S: Final = 600.0
 
@@ -58,14 +58,14 @@ async def keep_renewing_markers(stream: JetStream) -> None:
                 await trio.sleep(1 if error.is_transient else _RENEW_AGAIN_S)
 
 
-async def keep_renewing_release_markers(
+async def keep_renewing_retirement_markers(
     markers: ReleasedMarkers, databases: Callable[[], Iterable[str]]
 ) -> None:
-    """Renew the release markers of the discoveries for `databases`."""
+    """Renew the retirement markers of the discoveries for `databases`."""
     while True:
-        await sleep_to_tick(_RENEW_RELEASE_MARKERS_EVERY_S)
-        with suppress(NatsError):  # the next release reports the cause
-            await markers.renew_release_markers(databases())
+        await sleep_to_tick(_RENEW_RETIREMENT_MARKERS_EVERY_S)
+        with suppress(NatsError):  # the next retirement reports the cause
+            await markers.renew_retirement_markers(databases())
 
 
 async def keep_sweeping_payloads(store: JetStreamPayloadStore) -> None:

@@ -11,7 +11,7 @@ from mnc.encode.headers import ID_OF_DOCUMENT_HEADER, subject_of
 from mnc.encode.subject import StreamSubjects, SubjectTemplate, dead_letter_subject
 from mnc.nats.config.subject_patterns import disjoint
 from mnc.nats.connection.stream_api import StreamMessage
-from mnc.nats.markers.history import Documents, History, filters_of_documents
+from mnc.nats.markers.event_location import Documents, EventLocation, filters_of_documents
 from mnc.nats.read.tail import MessageSource
 from mnc.tail.parsing import id_in_payload, parsed
 
@@ -24,15 +24,18 @@ class DocumentMessages:
     """
 
     def __init__(
-        self, ids: Mapping[str, object], subjects: StreamSubjects, mixed: Sequence[History] = ()
+        self,
+        ids: Mapping[str, object],
+        subjects: StreamSubjects,
+        changed: Sequence[EventLocation] = (),
     ) -> None:
         """`ids` maps each id's subject token to the id.
 
-        `mixed` are the histories that include events under an earlier NATS_SUBJECT.
+        `changed` are the locations that include events under an earlier NATS_SUBJECT.
         """
         self._ids = ids
         self._subjects = subjects
-        self._mixed = mixed
+        self._changed = changed
         self._documents = Documents(ids)
 
     def filters(self, collection: str | None) -> Sequence[str]:
@@ -41,8 +44,8 @@ class DocumentMessages:
         found = [dead_letter_subject(subjects.stream, collection)]
         for template in self._templates(collection):
             found += filters_of_documents(template, subjects.stream, collection, self._ids)
-        for history in self._mixed:
-            found += history.filters
+        for location in self._changed:
+            found += location.filters
         return disjoint(found)
 
     def exact_filters(self, collection: str | None) -> Sequence[str]:
@@ -62,7 +65,7 @@ class DocumentMessages:
 
     def has(self, message: StreamMessage) -> bool:
         """Return whether a message is about one of the documents."""
-        if self._mixed and CAUSE_HEADER not in message.headers:
+        if self._changed and CAUSE_HEADER not in message.headers:
             return bool(self._documents.concerned(message))
         parts = self._subjects.read(message.headers.get(SUBJECT_HEADER, message.subject))
         if parts is not None and parts.document_id is not None:

@@ -44,7 +44,7 @@ Prometheus still has to scrape their final values, and alerts evaluate them over
 """
 
 _MAX_KEPT = 10_000
-"""The most collections whose counters outlast a release. Each takes about a kilobyte."""
+"""The most collections whose counters outlast a retirement. Each takes about a kilobyte."""
 
 _MAX_REMOVALS_PER_CALL = 100
 

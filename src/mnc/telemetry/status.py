@@ -13,7 +13,7 @@ from typing_extensions import TypedDict
 from mnc.problems import Kind, Problem, Readiness, Severity
 
 RELEASED: Final = "released"
-"""The state of a dropped collection that has no lane; see `mnc.position.release`."""
+"""The state of a dropped collection that has no lane; see `mnc.position.retirement`."""
 
 
 class Trouble(TypedDict):

@@ -24,7 +24,7 @@ from mnc.nats.config.bucket_config import WantedBucket
 from mnc.nats.config.stream_info import StreamConfig
 from mnc.nats.connection.session import NatsSession
 from mnc.nats.connection.stream_api import StreamApi
-from mnc.nats.markers.history import find_history
+from mnc.nats.markers.event_location import locate_events
 from mnc.nats.markers.position_markers import is_foreign, last_positions
 from mnc.nats.read.tail import MessageSource, StreamFollower
 from mnc.tail.filters import SelectedMessages
@@ -72,22 +72,26 @@ class Comparison:
         if reason := _why_incomparable(own, config):
             return VerificationOutcome(reason=reason)
         subjects = settings.subjects_of(own.nats_stream_name)
-        history = await find_history(api, subjects, collection)
-        template, filters = history.template, history.filters
+        location = await locate_events(api, subjects, collection)
+        template, filters = location.template, location.filters
         # nats-server finds messages several times as fast if a consumer has a single filter.
         follower = partial(StreamFollower, self.session, stream=api.stream, waits=False)
 
         async def horizon() -> float:
             link = (await last_positions(api, subjects, collection)).last_event_seq
             return await find_horizon(
-                api, filters, has_id=template.has_id, last_link=link, is_mixed=history.is_mixed
+                api,
+                filters,
+                has_id=template.has_id,
+                last_link=link,
+                subject_has_changed=location.subject_has_changed,
             )
 
         def dead_letters() -> MessageSource:
             found = follower(
-                subject_filters=history.dead_letter_filters, start=StreamSeq(1), until_now=True
+                subject_filters=location.dead_letter_filters, start=StreamSeq(1), until_now=True
             )
-            return SelectedMessages(found, history.has_dead_letter)
+            return SelectedMessages(found, location.has_dead_letter)
 
         requests = MongoRequests.of(settings, self.mongo)
         await self.check_name(requests, namespace)
@@ -101,7 +105,7 @@ class Comparison:
             if state.progress.documents:
                 self.tell(f"{collection}: continuing after {state.progress.documents} documents")
             compared, bucket = api, None
-            reader = MessageReader(own, template, are_mixed=history.is_mixed)
+            reader = MessageReader(own, template, subject_has_changed=location.subject_has_changed)
             if wanted is not None:
                 compared = StreamApi(self.session, stream=wanted.bucket_stream, timeout_s=_ANSWER_S)
                 filters, reader = [f"{wanted.keys}.>"], BucketReader(own, template)
@@ -111,8 +115,8 @@ class Comparison:
             messages: MessageSource = CompleteMessages(stored, self.session)
             if wanted is not None:
                 messages = bucket = BucketMessages(messages, wanted, api)
-            elif history.is_mixed:
-                messages = SelectedMessages(messages, history.has)
+            elif location.subject_has_changed:
+                messages = SelectedMessages(messages, location.has)
             else:
                 messages = SelectedMessages(messages, lambda it: not is_foreign(it))
             verification = Verification(

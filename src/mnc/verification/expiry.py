@@ -51,12 +51,17 @@ def horizon(info: StreamInfo, *, has_id: bool, first_seq: int, link: int | None)
 
 
 async def find_horizon(
-    api: StreamApi, filters: Sequence[str], *, has_id: bool, last_link: int | None, is_mixed: bool
+    api: StreamApi,
+    filters: Sequence[str],
+    *,
+    has_id: bool,
+    last_link: int | None,
+    subject_has_changed: bool,
 ) -> float:
     """Return the current `horizon` of the events that `filters` select. Raises NatsError.
 
-    `last_link` is the link in the collection's marker. `is_mixed` means that NATS_SUBJECT has
-    changed, so the filters may also select events of other collections.
+    `last_link` is the link in the collection's marker. `subject_has_changed` means that
+    NATS_SUBJECT has changed, so the filters may also select events of other collections.
     """
     info = await api.existing_info()
     if not expiring_limits(info.config, has_id=has_id):
@@ -64,7 +69,9 @@ async def find_horizon(
     first_seq, link = info.state.last_seq + 1, last_link
     if oldest := await _oldest_event(api, filters):
         first_seq, link = oldest.stream_seq, links.read(oldest.headers)
-    return horizon(info, has_id=has_id, first_seq=first_seq, link=None if is_mixed else link)
+    return horizon(
+        info, has_id=has_id, first_seq=first_seq, link=None if subject_has_changed else link
+    )
 
 
 async def _oldest_event(api: StreamApi, filters: Sequence[str]) -> StreamMessage | None:

@@ -81,11 +81,15 @@ class MessageReader:
     """Reads the messages of collections that share the same settings."""
 
     def __init__(
-        self, settings: CollectionSettings, template: SubjectTemplate, *, are_mixed: bool = False
+        self,
+        settings: CollectionSettings,
+        template: SubjectTemplate,
+        *,
+        subject_has_changed: bool = False,
     ) -> None:
-        """`template` is NATS_SUBJECT. `are_mixed` means that older messages used another one."""
+        """`template` is NATS_SUBJECT. If `subject_has_changed`, older messages used another one."""
         self._template = template
-        self._are_mixed = are_mixed
+        self._subject_has_changed = subject_has_changed
         self._stale = StaleFields(settings) if settings.update_filter else None
         self._payload_format = settings.nats_payload
         self._has_events = settings.has_change_events
@@ -101,7 +105,7 @@ class MessageReader:
         """Return the version that a message describes. Accepts other publishers' messages, too."""
         parts = self._template.read(subject)
         key = None if parts is None else parts.document_id
-        if self._are_mixed:
+        if self._subject_has_changed:
             key = None if self._has_events else _id_in_any_subject(subject, headers) or key
         content: Content
         try:

@@ -127,7 +127,7 @@ def test_mnc_suggests_a_rewind_if_a_position_in_the_old_stream_may_have_been_del
             "released" in it.subject for it in read_messages(deployment.nats_url, deployment.stream)
         )
 
-    wait_until(has_release_marker, what="the release marker", timeout_s=90)
+    wait_until(has_release_marker, what="the retirement marker", timeout_s=90)
     assert connector.terminate() == 0
     deployment.db.users.insert_one({"_id": "waiting"})
     deployment.settings |= {

@@ -145,12 +145,12 @@ async def test_a_connector_that_may_only_read_the_other_checkpoints_waits_for_a_
 ):
     site, write = _Site("orders"), FakeCheckpointCollection.update_one
 
-    def deny_challenge(self, query, *args, **kwargs):
+    def deny_ping(self, query, *args, **kwargs):
         if query["_id"].get("name") == "":
             raise OperationFailure("not authorized", code=13)
         return write(self, query, *args, **kwargs)
 
-    monkeypatch.setattr(FakeCheckpointCollection, "update_one", deny_challenge)
+    monkeypatch.setattr(FakeCheckpointCollection, "update_one", deny_ping)
     async with site.running("cs") as first:
         await site.pause()
         if not is_running:

@@ -13,24 +13,24 @@ from trio_util import run_and_cancelling
 
 from mnc.mongo.checkpoints import paced_search
 from mnc.mongo.checkpoints.checkpoint_store import MongoCheckpointStore
-from mnc.mongo.checkpoints.heartbeats import MongoHeartbeats, Usage, conflicts
+from mnc.mongo.checkpoints.heartbeats import ConnectorConfig, MongoHeartbeats, conflicts
 from mnc.mongo.checkpoints.requests import MongoRequests
 from mnc.position.model import LaneProgress, Position
 from mnc.position.plan import Adoption
 from mnc.service.shared_checkpoints import SharedCheckpointsWatch
 
-_USERS = Usage(["users"], None)
+_USERS = ConnectorConfig(["users"], None)
 
 
 @asynccontextmanager
-async def _connector(documents, created, usage=_USERS, streams=("cs",)):
+async def _connector(documents, created, config=_USERS, streams=("cs",)):
     async def ask():
         return created
 
     watch = SharedCheckpointsWatch(
         heartbeats=MongoHeartbeats(documents, collection="tokens"),
         created=dict.fromkeys(streams, ask),
-        usage=lambda: usage,
+        config=lambda: config,
     )
     async with run_and_cancelling(watch.run):
         yield watch
@@ -46,15 +46,25 @@ async def _wait(source, seconds):
     ("created", "first", "second", "is_shared"),
     [
         ("9:05", _USERS, _USERS, True),
-        ("9:05", Usage(["users"], "connector"), Usage(["movies"], "connector"), True),
-        ("9:05", Usage(["a_*"], None), Usage(["b_*"], None), True),
-        ("9:05", _USERS, Usage(["movies"], None), False),
+        (
+            "9:05",
+            ConnectorConfig(["users"], "connector"),
+            ConnectorConfig(["movies"], "connector"),
+            True,
+        ),
+        ("9:05", ConnectorConfig(["a_*"], None), ConnectorConfig(["b_*"], None), True),
+        ("9:05", _USERS, ConnectorConfig(["movies"], None), False),
         ("9:00", _USERS, _USERS, False),
-        ("9:00", Usage(["a_*"], None), Usage(["b_*"], None), True),
-        ("9:00", Usage(["a_*"], "north"), Usage(["test.b_*"], "south"), True),
-        ("9:00", Usage(["a_*"], "north"), Usage(["b_*"], "north"), False),
-        ("9:00", Usage(["a_*"], None), Usage(["office.b_*", "movies"], None), False),
-        ("9:00", Usage(["a_*", "users"], None), Usage(["a_*"], None), False),
+        ("9:00", ConnectorConfig(["a_*"], None), ConnectorConfig(["b_*"], None), True),
+        ("9:00", ConnectorConfig(["a_*"], "north"), ConnectorConfig(["test.b_*"], "south"), True),
+        ("9:00", ConnectorConfig(["a_*"], "north"), ConnectorConfig(["b_*"], "north"), False),
+        (
+            "9:00",
+            ConnectorConfig(["a_*"], None),
+            ConnectorConfig(["office.b_*", "movies"], None),
+            False,
+        ),
+        ("9:00", ConnectorConfig(["a_*", "users"], None), ConnectorConfig(["a_*"], None), False),
     ],
     ids=[
         *("a collection", "a group", "a discovery", "nothing in common", "one NATS"),
@@ -113,8 +123,8 @@ async def test_a_rolling_restart_with_other_globs_is_not_reported_as_a_conflict(
     source = FakeSource()
     documents = FakeCheckpointCollection(source)
     with capture_logs() as logs:
-        async with _connector(documents, "9:00", Usage(["b_*"], None)):
-            async with _connector(documents, "9:00", Usage(["a_*"], None)):
+        async with _connector(documents, "9:00", ConnectorConfig(["b_*"], None)):
+            async with _connector(documents, "9:00", ConnectorConfig(["a_*"], None)):
                 await _wait(source, 25)
             await _wait(source, 150)
     assert not logs
@@ -159,7 +169,7 @@ async def test_a_pause_inherited_from_another_connector_is_reported_until_confir
             assert not conflicts(documents, now=documents.now())
 
 
-_CLUSTER = Usage(["users"], "connector")
+_CLUSTER = ConnectorConfig(["users"], "connector")
 
 
 @pytest.mark.parametrize(
@@ -167,9 +177,9 @@ _CLUSTER = Usage(["users"], "connector")
     [
         (False, {}, 200, {}),
         (True, {}, 20, {}),
-        (True, {"usage": Usage(["movies"], None)}, 200, {}),
+        (True, {"config": ConnectorConfig(["movies"], None)}, 200, {}),
         (True, {}, 200, {"streams": ["cs", "reports"]}),
-        (True, {"usage": _CLUSTER, "streams": ["cs", "main"]}, 200, {"usage": _CLUSTER}),
+        (True, {"config": _CLUSTER, "streams": ["cs", "main"]}, 200, {"config": _CLUSTER}),
     ],
     ids=["no pause", "a rolling restart", "handed over", "a new section", "a slow cluster"],
 )

@@ -6,7 +6,7 @@ from urllib.parse import quote
 import pytest
 from mnc_postgres.errors import LoginError
 from mnc_postgres.options import parse
-from mnc_postgres.urls import parse_nats_urls, parse_postgres_url
+from mnc_postgres.urls import parse_postgres_url
 
 from mnc.config import load_settings
 from mnc.config.credentials import mask_uri, mongo_database
@@ -44,10 +44,6 @@ def _nats(url):
     return f"{mask_uri(url)} {split_nats_login(servers)[0]} {servers_in(servers)}"
 
 
-def _sinks_nats(url):
-    return str([(it.hostname, it.port, *it[2:]) for it in parse_nats_urls(url)])
-
-
 def _postgres(url):
     return str(parse_postgres_url(url) | {"password": ""})
 
@@ -60,7 +56,6 @@ def _postgres(url):
         (_mongodb_without_database, "mongodb://user:{}@db"),
         (_nats, "nats://user:{}@nats"),
         (_nats, "wss://user:{}@nats/path"),
-        (_sinks_nats, "nats://user:{}@nats"),
         (_postgres, "postgresql://user:{}@db.example.com:5432/shop?sslmode=require"),
         (_postgres, "postgres://user:{}@db"),
     ],
@@ -77,10 +72,9 @@ def test_a_password_stays_whole_or_the_error_says_to_encode_it(printable_parts, 
     printable_parts(url.format(quote("".join(_SIGNS) + ",", safe="")))
 
 
-@pytest.mark.parametrize("printable_parts", [_nats, _sinks_nats])
-def test_a_comma_in_a_nats_password_needs_its_encoding(printable_parts):
-    with pytest.raises((ConfigError, LoginError), match="percent-encode") as caught:
-        printable_parts("nats://user:zq,zq@nats:4222")
+def test_a_comma_in_a_nats_password_needs_its_encoding():
+    with pytest.raises(ConfigError, match="percent-encode") as caught:
+        _nats("nats://user:zq,zq@nats:4222")
     assert "zq" not in str(caught.value)
 
 
@@ -90,7 +84,7 @@ def test_a_comma_in_a_nats_password_needs_its_encoding(printable_parts):
         (_mongodb, "mongodb://user:pass@db/shop?appName=me@eu"),
         (_mongodb, "mongodb://db:1/shop?tlsCertificateKeyFilePassword=me@eu"),
         (_mongodb, "mongodb://user:pass@db.example.com/me%40eu"),
-        (_sinks_nats, "wss://proxy:443/nats?user=me@eu"),
+        (_nats, "wss://proxy:443/nats?user=me@eu"),
         (_postgres, "postgresql://db:1/shop?user=me@eu"),
         (_postgres, "postgresql://user:pass@db.example.com/me%40eu"),
         (_postgres, "host=a,b port=1,2 user=me@eu password='a/b@c'"),

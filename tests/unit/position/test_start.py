@@ -74,8 +74,8 @@ from mnc.position.questions import (
     StreamReachesBack,
     WasPublishedElsewhere,
 )
-from mnc.position.release import ReleaseRecord
 from mnc.position.requests import Requests, RewindRequest, SnapshotRequest
+from mnc.position.retirement import RetirementRecord
 from mnc.position.start import plan_start
 
 
@@ -118,7 +118,7 @@ def _pauses(position, **fields):
 _CONFIRM_PAUSE = FinishRequests(Requests(pause="pause"))
 _HAS_REMOVED = StreamHasRemoved(30, 1_700_000_000)
 _QUIET = at(5).advance(token(9))
-_RELEASE = ReleaseRecord(
+_RETIREMENT = RetirementRecord(
     database=NAMESPACE.database, token=token(7), included=(".*",), excluded=(), kept=frozenset()
 )
 _GLOB = {"searched_in": NAMESPACE.database}
@@ -238,7 +238,7 @@ _EMPTY_AT_8 = replace(
 
 _RELEASES = {
     "an obsolete checkpoint starts no lane": Row(
-        _BOTH_AT_5._replace(release=_RELEASE), ([], CheckpointUnavailableError), policy=_GLOB
+        _BOTH_AT_5._replace(retirement=_RETIREMENT), ([], CheckpointUnavailableError), policy=_GLOB
     ),
     "the first marker of a collection that was created says that it began empty": Row(
         Stored(None, _EMPTY_AT_8), _marks(at(8), fence=0, is_first=True, began_empty=True)
@@ -253,9 +253,11 @@ _RELEASES = {
         Stored(stream_at(at(9), began_empty=True, connector="other"), _EMPTY_AT_8),
         _marks(at(9), began_empty=True),
     ),
-    "a first marker is followed by another look at the release record": Row(
+    "a first marker is followed by another look at the retirement record": Row(
         Stored(
-            None, saved_at(at(8), first=8, stream_seq=0, found_after=token(7)), release=_RELEASE
+            None,
+            saved_at(at(8), first=8, stream_seq=0, found_after=token(7)),
+            retirement=_RETIREMENT,
         ),
         _marks(at(8), ConfirmNotReleased(token(7)), fence=0, is_first=True, is_new_name=True),
         {WasPublishedElsewhere(): False},
@@ -280,7 +282,7 @@ _RELEASES = {
         policy=_GLOB,
     ),
     "a collection that the record keeps continues": Row(
-        _BOTH_AT_5._replace(release=replace(_RELEASE, kept=frozenset({NAMESPACE}))),
+        _BOTH_AT_5._replace(retirement=replace(_RETIREMENT, kept=frozenset({NAMESPACE}))),
         _continues(at(5)),
         policy=_GLOB,
     ),

@@ -2,9 +2,9 @@
 
 | Module | Contents |
 | --- | --- |
-| `own_documents` | the fields of checkpoints, requests and release records |
+| `own_documents` | the fields of checkpoints, requests and retirement records |
 | `checkpoint_store` | the reads and writes of lanes |
-| `discovery_store` | the positions and release records of discovery |
+| `discovery_store` | the positions and retirement records of discovery |
 | `batched_collection` | the commands that both send, shared by concurrent calls |
 | `extensions` | the one document that advances the checkpoints of quiet collections |
 | `requests` | the writes of commands such as `mnc pause`, and their progress |

@@ -12,5 +12,5 @@
 | `rollup_guard` | when a rollup harms no consumer |
 | `released_markers` | the expiry of the markers of released collections |
 | `other_streams` | a collection's markers in the account's other streams |
-| `history` | a collection's events, under whichever subjects they were published |
+| `event_location` | a collection's events, under whichever subjects they were published |
 """

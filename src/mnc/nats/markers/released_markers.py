@@ -3,10 +3,11 @@
 A marker is replaced by a copy with a short time to live. Unlike a purge, that write is fenced, so
 it can't remove a marker that an owner has written since, and it needs no further permission.
 
-Without its marker, only the release record in MongoDB prevents a collection from being published
+Without its marker, only the retirement record in MongoDB prevents a collection from being published
 again, and that record is lost if somebody drops the database in MONGO_URI. So the stream also keeps
-the release record's position, in one *release marker* for each discovery. Without a release
-marker, the stream records no release, and only the other markers say where discovery begins.
+the retirement record's position, in one *retirement marker* for each discovery. Without a
+retirement marker, the stream records no retirement, and only the other markers say where discovery
+begins.
 
 Both kinds of marker follow the rules of `mnc.nats.markers.marker_placement`. A released marker only
 expires if it can roll up the subject's other markers, because one of those would apply again.
@@ -48,24 +49,24 @@ from mnc.position.model import Marker, StreamPosition
 
 _RELEASED_TTL: Final = "10s"
 
-_RELEASE_MARKER: Final = "$released"
-"""A release marker is named `$released.<database>`. No collection name contains a `$`."""
+_RETIREMENT_MARKER: Final = "$released"
+"""A retirement marker is named `$released.<database>`. No collection name contains a `$`."""
 
 
-def _release_subject(stream: str, database: str) -> str:
-    """Return the subject of the release marker of the discovery for `database`."""
-    return marker_subject(stream, f"{_RELEASE_MARKER}.{database}")
+def _retirement_subject(stream: str, database: str) -> str:
+    """Return the subject of the retirement marker of the discovery for `database`."""
+    return marker_subject(stream, f"{_RETIREMENT_MARKER}.{database}")
 
 
-def release_subjects(stream: str, database: str) -> Sequence[str]:
-    """Return the subjects of the release markers that may cover a collection of `database`."""
-    return [_release_subject(stream, it) for it in (database, ALL_DATABASES)]
+def retirement_subjects(stream: str, database: str) -> Sequence[str]:
+    """Return the subjects of the retirement markers that may cover a collection of `database`."""
+    return [_retirement_subject(stream, it) for it in (database, ALL_DATABASES)]
 
 
-class ReleaseMarkerReader:
-    """Reads a stream's release markers for the starts of lanes.
+class RetirementMarkerReader:
+    """Reads a stream's retirement markers for the starts of lanes.
 
-    Each is read once, because thousands of lanes may start together, and only need the releases
+    Each is read once, because thousands of lanes may start together, and only need the retirements
     from before this process started.
     """
 
@@ -76,8 +77,8 @@ class ReleaseMarkerReader:
         self._read = BatchedCalls(self._read_all)
 
     async def read(self, database: str) -> Sequence[Marker]:
-        """Return the markers on the `release_subjects` of `database`. Raises NatsError."""
-        subjects = release_subjects(self._api.stream, database)
+        """Return the markers on the `retirement_subjects` of `database`. Raises NatsError."""
+        subjects = retirement_subjects(self._api.stream, database)
         if not all(it in self._found for it in subjects):
             await self._read(subjects)
         return [marker for it in subjects if (marker := self._found[it]) is not None]
@@ -114,7 +115,7 @@ class ReleasedMarkers:
         self._look = BatchedCalls(self._look_once)
         """Collections that are released together share a look."""
         self._placed: dict[str, PlacedMarker | None] = {}
-        """By subject, each release marker as it was last found."""
+        """By subject, each retirement marker as it was last found."""
 
     async def position(self, collection: str) -> StreamPosition | None:
         """Return a collection's position in the stream; None if it has no message there."""
@@ -143,9 +144,9 @@ class ReleasedMarkers:
             info is not None and keeps_markers(info.config) and info.config.has_flags(BATCH_FLAGS)
         )
 
-    async def note_release(self, marker: Marker) -> None:
-        """Store `marker` as its database's release marker if it is newer. Call before `expire`."""
-        subject = self._release_subject(marker.database or "")
+    async def note_retirement(self, marker: Marker) -> None:
+        """Store `marker` as its database's retirement marker if newer. Call before `expire`."""
+        subject = self._retirement_subject(marker.database or "")
         while True:
             last = await self._read(subject)
             if last is not None and last.marker.position.token >= marker.position.token:
@@ -161,11 +162,11 @@ class ReleasedMarkers:
                 self._placed.pop(subject, None)
                 return
 
-    async def renew_release_markers(self, databases: Iterable[str]) -> None:
-        """Renew the release markers of the discoveries for `databases`, if they are due."""
+    async def renew_retirement_markers(self, databases: Iterable[str]) -> None:
+        """Renew the retirement markers of the discoveries for `databases`, if they are due."""
         if self._guard.is_resting():
             return
-        subjects = map(self._release_subject, databases)
+        subjects = map(self._retirement_subject, databases)
         self._placed = {it: await self._renew_if_due(it, self._placed.get(it)) for it in subjects}
         self._guard.end_turn(is_last=True)
 
@@ -204,11 +205,11 @@ class ReleasedMarkers:
         (message,) = await self._api.last_messages([subject])
         return None if message is None else StoredMarker.decode(message)
 
-    def _release_subject(self, database: str) -> str:
-        return _release_subject(self._api.stream, database)
+    def _retirement_subject(self, database: str) -> str:
+        return _retirement_subject(self._api.stream, database)
 
     async def expire(self, collection: str, *, before: ResumeToken) -> bool:
-        """Let a collection's marker expire if its position is `before` the release.
+        """Let a collection's marker expire if its position is `before` the retirement.
 
         Returns False if the marker has to stay, because an owner has advanced or replaced it.
         """
@@ -230,7 +231,7 @@ class ReleasedMarkers:
         return True
 
     async def _headers_of_released(self, stored: StoredMarker) -> Mapping[str, str]:
-        """Return the headers of a subject's final marker. A release is too rare to need a rest."""
+        """Return the headers of a subject's final marker. These are too rare to need a rest."""
         guard, estimator = self._guard, self._estimator
         await self._look(None)
         placed = PlacedMarker.of(stored, estimator)

@@ -29,7 +29,7 @@ inherited.
 What can't be inherited
 -----------------------
 
-The release record stays behind with the checkpoints, and a released collection has no marker.
+The retirement record stays behind with the checkpoints, and a released collection has no marker.
 Discovery's position is lost too, unless a marker in the previous stream leads to those checkpoints.
 So a move of the checkpoints can go wrong in three ways:
 

@@ -45,7 +45,7 @@ class DeadLetterWatch:
         if not self._by_token:
             return 0
         # The key had the database while MONGO_URI named another one. In the opposite case, only
-        # reading each dead letter would show its database; see `History`.
+        # reading each dead letter would show its database; see `EventLocation`.
         namespace = self._settings.namespace_of(name)
         keys = {self._settings.key_of(namespace), str(namespace)}
         return sum(self._by_token.get(encode_name(key), 0) for key in keys)

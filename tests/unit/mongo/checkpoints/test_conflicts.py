@@ -5,25 +5,25 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from mnc.mongo.checkpoints.conflicts import StreamUser
-from mnc.mongo.checkpoints.heartbeats import NO_STREAM, Heartbeat, Usage
+from mnc.mongo.checkpoints.heartbeats import NO_STREAM, ConnectorConfig, Heartbeat
 
 _NOW = datetime(2027, 1, 1, tzinfo=UTC)
 _ALL, _MOST = ["*"], ["*", "!audit"]
 
 
 def _single(watched, name="mnc"):
-    return Usage(watched, None, name)
+    return ConnectorConfig(watched, None, name)
 
 
 def _cluster(watched, name="mnc"):
-    return Usage(watched, name, name)
+    return ConnectorConfig(watched, name, name)
 
 
 def _stops(own, running, *, created="2", has_run=False, is_outsider=True):
     stored = [Heartbeat("cs", "2", _NOW, running.digest, running)]
     if has_run:
         stored.append(Heartbeat("cs", created, _NOW - timedelta(hours=1), own.digest, own))
-    user = StreamUser(stream="cs", created=created, usage=own, home="shop", collection="tokens")
+    user = StreamUser(stream="cs", created=created, config=own, home="shop", collection="tokens")
     since = _NOW - timedelta(seconds=45)
     return bool([*user.reasons_to_stop(stored, since=since, is_outsider=is_outsider)])
 

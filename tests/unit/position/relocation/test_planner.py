@@ -34,12 +34,11 @@ from mnc.position.plan import (
     ReportAdoption,
     ReportGap,
     ReportMarkerElsewhere,
-    ReportUnknownRelease,
+    ReportUnknownRetirement,
     ResetCheckpoint,
     Settled,
 )
 from mnc.position.questions import CheckpointsId, CurrentToken, EventLoss, HistoryLoss
-from mnc.position.release import ReleaseRecord
 from mnc.position.relocation.planner import plan_checkpoint, plan_relocation
 from mnc.position.relocation.records import (
     IsRunning,
@@ -47,11 +46,12 @@ from mnc.position.relocation.records import (
     OtherCheckpoint,
     OtherCheckpoints,
     OtherMarkers,
-    ReleaseMarkers,
+    RetirementMarkers,
     Search,
     Searches,
 )
 from mnc.position.requests import Requests, SnapshotRequest
+from mnc.position.retirement import RetirementRecord
 
 _SAME_NAME = {"connector": "connector"}
 _AT_5_MS = token(5).cluster_time.seconds * 1000
@@ -61,7 +61,7 @@ _COPYING = with_snapshot(at(5), documents=3, after="key", request=100)
 _PARTIAL = with_snapshot(at(5), where=UNKNOWN_QUERY, request=100)
 _PAUSED_BY_OTHERS = stream_at(at(5), is_paused=True, pause_changed_at=200, checkpoints_id="another")
 _BOTH_AT_5 = Stored(stream_at(at(5)), saved_at(at(5)))
-_RELEASE = ReleaseRecord(
+_RETIREMENT = RetirementRecord(
     database=NAMESPACE.database, token=token(7), included=(".*",), excluded=(), kept=frozenset()
 )
 _GLOB = {"searched_in": NAMESPACE.database}
@@ -180,15 +180,15 @@ _NEW_OR_MOVED = {
         _SAME_NAME,
     ),
     "a released collection gets no checkpoint": Row(
-        Stored(release=_RELEASE), ([], CheckpointUnavailableError), policy=_GLOB
+        Stored(retirement=_RETIREMENT), ([], CheckpointUnavailableError), policy=_GLOB
     ),
     "an obsolete checkpoint isn't settled": Row(
-        _BOTH_AT_5._replace(release=_RELEASE), ([], CheckpointUnavailableError), policy=_GLOB
+        _BOTH_AT_5._replace(retirement=_RETIREMENT), ([], CheckpointUnavailableError), policy=_GLOB
     ),
 }
 
 _FORGOTTEN = {CheckpointsId(): ID, EventLoss(token(5)): None}
-_SKIPS_SINCE_5 = _creates(Position(token=NOW), ReportUnknownRelease(token(5), NOW))
+_SKIPS_SINCE_5 = _creates(Position(token=NOW), ReportUnknownRetirement(token(5), NOW))
 
 _MISSING_CHECKPOINTS = {
     "after all checkpoints were dropped, the marker applies": Row(
@@ -495,14 +495,14 @@ _REPEATED_MOVES = {
     ),
 }
 
-_RELEASES_HERE, _ALL_RELEASES = ReleaseMarkers(False), ReleaseMarkers(True)
+_RELEASES_HERE, _ALL_RELEASES = RetirementMarkers(False), RetirementMarkers(True)
 _RELEASED = marker_at(at(5), checkpoints_id="earlier", is_released=True)
 _BEFORE_RELEASE = Stored(None, saved_at(at(3)))
 
 _RELEASES = {
     "a named collection that begins after an unknown release may skip changes": Row(
         _NEW,
-        _settles(ReportUnknownRelease(token(5), token(8))),
+        _settles(ReportUnknownRetirement(token(5), token(8))),
         {OtherMarkers(): {}, _ALL_RELEASES: [_RELEASED]},
     ),
     "discovery reports that for the collections of globs": Row(
@@ -521,10 +521,10 @@ _RELEASES = {
     ),
     "a collection that continues before an unknown release may repeat changes": Row(
         _BEFORE_RELEASE,
-        _settles(ReportUnknownRelease(token(5), token(3))),
+        _settles(ReportUnknownRetirement(token(5), token(3))),
         {_RELEASES_HERE: [_RELEASED]},
     ),
-    "a release with the present checkpoints is in the release record": Row(
+    "a release with the present checkpoints is in the retirement record": Row(
         _BEFORE_RELEASE, _settles(), {_RELEASES_HERE: [replace(_RELEASED, checkpoints_id=ID)]}
     ),
     "nothing is repeated after a last event that follows the release": Row(

@@ -6,9 +6,9 @@ import pytest
 from tests.fakes.values import DATABASE, ns, token
 
 from mnc.model import ALL_DATABASES, Namespace
-from mnc.position.release import ReleaseRecord, recent_after
+from mnc.position.retirement import RetirementRecord, recent_after
 
-_RECORD = ReleaseRecord(
+_RECORD = RetirementRecord(
     database=DATABASE,
     token=token(5),
     included=("tenant_.*",),

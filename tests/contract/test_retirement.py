@@ -22,14 +22,14 @@ from mnc.mongo.checkpoints.requests import MongoRequests
 from mnc.nats.connection.stream_api import StreamApi
 from mnc.nats.markers.released_markers import ReleasedMarkers
 from mnc.position.model import Marker, Position
-from mnc.position.release import ReleaseRecord
+from mnc.position.retirement import RetirementRecord
 
 _DISCOVERY = Namespace(database=NAMESPACE.database, collection=DISCOVERY_NAME)
 _GLOBS = Selection.of(["*"], database=NAMESPACE.database)
 
 
 def _record(number):
-    return ReleaseRecord(
+    return RetirementRecord(
         database=NAMESPACE.database,
         token=token(number),
         included=(".*",),
@@ -44,20 +44,20 @@ async def test_a_leader_that_missed_a_cleanup_of_dropped_collections_cannot_adva
     """A former leader can't save discovery's position once a new leader has run a cleanup.
 
     Discovery is the change stream that finds new collections. A cleanup stops watching dropped
-    collections and stores a "release record", the list of those still watched. A save succeeds only
-    if its argument `last` is the current release record. The former leader believes that the
-    dropped collections are still watched, so its discovery ignores their writes. If one were
+    collections and stores a "retirement record", the list of those still watched. A save succeeds
+    only if its argument `last` is the current retirement record. The former leader believes that
+    the dropped collections are still watched, so its discovery ignores their writes. If one were
     recreated, saving that discovery's position would skip the collection's first events.
     """
     store, record = mongo_store.store(), _record(5)
     assert await store.discovery.save_position(_DISCOVERY, token(4), _GLOBS, last=None)
-    assert not await store.discovery.save_release(_DISCOVERY, _record(3), last=None)
-    assert await store.discovery.save_release(_DISCOVERY, record, last=None)
+    assert not await store.discovery.save_retirement(_DISCOVERY, _record(3), last=None)
+    assert await store.discovery.save_retirement(_DISCOVERY, record, last=None)
     assert not await store.discovery.save_position(_DISCOVERY, token(9), _GLOBS, last=None)
-    assert not await store.discovery.save_release(_DISCOVERY, _record(9), last=_record(3))
+    assert not await store.discovery.save_retirement(_DISCOVERY, _record(9), last=_record(3))
     assert await store.discovery.save_position(_DISCOVERY, token(6), _GLOBS, last=record)
     assert (await store.load(_DISCOVERY)).position.token == token(6)
-    assert await store.discovery.load_release(_DISCOVERY) == record
+    assert await store.discovery.load_retirement(_DISCOVERY) == record
 
 
 async def test_a_release_gives_the_checkpoint_collection_an_id_if_it_has_none(mongo_store):
@@ -70,33 +70,33 @@ async def test_a_release_gives_the_checkpoint_collection_an_id_if_it_has_none(mo
     store, record = mongo_store.store(), _record(5)
     await store.discovery.save_position(_DISCOVERY, token(4), _GLOBS, last=None)
     assert await store.identity() is None
-    assert await store.discovery.save_release(_DISCOVERY, record, last=None)
+    assert await store.discovery.save_retirement(_DISCOVERY, record, last=None)
     assert (identity := await store.identity()) is not None
-    assert await store.discovery.save_release(_DISCOVERY, _record(8), last=record)
+    assert await store.discovery.save_retirement(_DISCOVERY, _record(8), last=record)
     assert await store.identity() == identity
 
 
 async def test_the_release_record_is_cached_until_it_changes(mongo_store):
-    """The "release record", a list of watched collections, is downloaded only when it has changed.
+    """The retirement record, a list of watched collections, is downloaded only if it has changed.
 
     mnc stores that list each time it cleans up after dropped collections. Each of up to 20,000
     lanes consults the list when it starts, so downloading it every time would slow down the start.
     """
     store, other, record = mongo_store.store(), mongo_store.store(), _record(5)
     await other.discovery.save_position(_DISCOVERY, token(4), _GLOBS, last=None)
-    assert await other.discovery.save_release(_DISCOVERY, record, last=None)
-    first = await store.discovery.load_release(_DISCOVERY)
+    assert await other.discovery.save_retirement(_DISCOVERY, record, last=None)
+    first = await store.discovery.load_retirement(_DISCOVERY)
     assert await other.discovery.save_position(_DISCOVERY, token(6), _GLOBS, last=record)
-    assert await store.discovery.load_release(_DISCOVERY) is first
-    assert await other.discovery.save_release(_DISCOVERY, _record(8), last=record)
-    assert await store.discovery.load_release(_DISCOVERY) == _record(8)
+    assert await store.discovery.load_retirement(_DISCOVERY) is first
+    assert await other.discovery.save_retirement(_DISCOVERY, _record(8), last=record)
+    assert await store.discovery.load_retirement(_DISCOVERY) == _record(8)
 
 
 @pytest.mark.parametrize("end", ["advanced", "dropped", "recreated"])
 async def test_a_cached_release_record_is_discarded_when_its_document_changes_or_is_deleted(
     mongo_store, mongo_client, database, end
 ):
-    """The "release record", a list of watched collections, is never read from an outdated cache.
+    """The "retirement record", a list of watched collections, is never read from an outdated cache.
 
     mnc stores that list each time it cleans up after dropped collections. An outdated list would
     make collections that were found since look dropped, and stop them. The list shares a document
@@ -108,18 +108,18 @@ async def test_a_cached_release_record_is_discarded_when_its_document_changes_or
 
     async def release(record):
         await store.create(_DISCOVERY, checkpoint(4, stream_seq=0))
-        assert await store.discovery.save_release(_DISCOVERY, record, last=None)
+        assert await store.discovery.save_retirement(_DISCOVERY, record, last=None)
 
     await release(_record(5))
-    assert await store.discovery.load_release(_DISCOVERY) == _record(5)
+    assert await store.discovery.load_retirement(_DISCOVERY) == _record(5)
     expected = None
-    if end == "advanced":  # by a version that doesn't maintain release records
+    if end == "advanced":  # by a version that doesn't maintain retirement records
         tokens.update_one({"_id.collection": DISCOVERY_NAME}, {"$set": {"token": token(6).data}})
     else:
         tokens.delete_many({})
     if end == "recreated":
         await release(expected := replace(_record(5), kept=frozenset([ns("a"), ns("b")])))
-    assert await store.discovery.load_release(_DISCOVERY) == expected
+    assert await store.discovery.load_retirement(_DISCOVERY) == expected
 
 
 async def test_a_delayed_cleanup_keeps_the_checkpoint_of_a_recreated_collection(mongo_store):
@@ -130,10 +130,10 @@ async def test_a_delayed_cleanup_keeps_the_checkpoint_of_a_recreated_collection(
     await store.create_found(NAMESPACE, checkpoint(6, stream_seq=0), after=record)
     await store.create_found(NAMESPACE, checkpoint(7, stream_seq=0), after=record)
     await store.discovery.save_position(_DISCOVERY, token(4), _GLOBS, last=None)
-    assert await store.discovery.save_release(_DISCOVERY, record, last=None)
+    assert await store.discovery.save_retirement(_DISCOVERY, record, last=None)
     await store.discovery.remove_obsolete(NAMESPACE, record)
     assert (await store.load(NAMESPACE)).position.token == token(6)
-    assert await store.discovery.save_release(_DISCOVERY, _record(8), last=record)
+    assert await store.discovery.save_retirement(_DISCOVERY, _record(8), last=record)
     await store.discovery.remove_obsolete(NAMESPACE, _record(8))
     assert await store.load(NAMESPACE) is None
 
@@ -147,9 +147,9 @@ async def test_a_delayed_cleanup_keeps_the_checkpoint_of_a_collection_that_is_wa
     """
     store, outdated = mongo_store.store(), _record(5)
     await store.discovery.save_position(_DISCOVERY, token(4), _GLOBS, last=None)
-    assert await store.discovery.save_release(_DISCOVERY, outdated, last=None)
+    assert await store.discovery.save_retirement(_DISCOVERY, outdated, last=None)
     current = replace(_record(8), kept=frozenset([NAMESPACE]))
-    assert await store.discovery.save_release(_DISCOVERY, current, last=outdated)
+    assert await store.discovery.save_retirement(_DISCOVERY, current, last=outdated)
     await store.create(NAMESPACE, checkpoint(9, stream_seq=0))
     await store.discovery.remove_obsolete(NAMESPACE, outdated)
     assert await store.load(NAMESPACE) is not None
@@ -165,7 +165,7 @@ async def test_the_cleanup_of_a_dropped_collection_keeps_a_checkpoint_with_a_pau
     store, record = mongo_store.store(), _record(5)
     await store.create(NAMESPACE, checkpoint(1, stream_seq=0))
     await store.discovery.save_position(_DISCOVERY, token(4), _GLOBS, last=None)
-    assert await store.discovery.save_release(_DISCOVERY, record, last=None)
+    assert await store.discovery.save_retirement(_DISCOVERY, record, last=None)
     requests = MongoRequests(
         mongo_connection, collection=TOKENS_COLLECTION, stream_of=lambda _: "cs"
     )
@@ -265,16 +265,16 @@ async def test_a_purged_message_is_not_mistaken_for_data_loss(jetstream, nats_se
 async def test_the_marker_that_records_the_cleanup_of_dropped_collections_never_moves_backwards(
     jetstream, nats_session
 ):
-    """The release marker keeps the highest position written to it: after 5, 7 and 6, it is at 7.
+    """The retirement marker keeps the highest position written to it: after 5, 7 and 6, it is at 7.
 
-    mnc deletes the checkpoints and markers of dropped collections. The release marker stays in the
-    stream and records up to which position their events were published, so that they aren't
+    mnc deletes the checkpoints and markers of dropped collections. The retirement marker stays in
+    the stream and records up to which position their events were published, so that they aren't
     published again.
     """
     await jetstream.port.ensure()
     for number in (5, 7, 6):
         marker = Marker(position=Position(token=token(number)), database=ALL_DATABASES)
-        await _markers(nats_session, jetstream.name).note_release(marker)
+        await _markers(nats_session, jetstream.name).note_retirement(marker)
     (found,) = await jetstream.port.markers()
     assert (found.position.token, found.database, found.is_released) == (
         token(7),
@@ -284,19 +284,19 @@ async def test_the_marker_that_records_the_cleanup_of_dropped_collections_never_
 
 
 @on_fake_server_too
-async def test_release_markers_are_looked_up_for_the_given_database_and_the_whole_deployment(
+async def test_retirement_markers_are_looked_up_for_the_given_database_and_the_whole_deployment(
     jetstream, nats_session
 ):
-    """A lookup for `shop` returns its release marker and the one for all databases, but no others.
+    """A lookup for `shop` returns its retirement marker and that of all databases, but no others.
 
-    A release marker is a message in the stream that records up to which position mnc has cleaned up
-    after dropped collections. It is written for one database, or for all if all are watched.
+    A retirement marker is a message in the stream that records up to which position mnc has cleaned
+    up after dropped collections. It is written for one database, or for all if all are watched.
     """
     await jetstream.port.ensure()
     for database in ("shop", "north", ALL_DATABASES):
         marker = Marker(position=Position(token=token(5)), database=database)
-        await _markers(nats_session, jetstream.name).note_release(marker)
-    found = await jetstream.port.release_markers("shop", in_all_streams=False)
+        await _markers(nats_session, jetstream.name).note_retirement(marker)
+    found = await jetstream.port.retirement_markers("shop", in_all_streams=False)
     assert [it.database for it in found] == ["shop", ALL_DATABASES]
 
 

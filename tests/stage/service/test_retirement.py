@@ -1,7 +1,8 @@
 """Cleaning up after dropped collections that a glob found loses no event and duplicates none.
 
 To *release* a collection is to clean up after its drop: its lane, metrics and checkpoint are
-removed, and its marker expires. Discovery stores a *release record*; see `mnc.position.release`.
+removed, and its marker expires. Discovery stores a *retirement record*; see
+`mnc.position.retirement`.
 """
 
 import gc
@@ -22,7 +23,7 @@ from structlog.testing import capture_logs
 from tests.fakes.checkpoint_collection import FakeCheckpointCollection
 from tests.fakes.discovery import discover
 from tests.fakes.source import FakeSource
-from tests.fakes.stream import RELEASE_MARKER, FakeStream
+from tests.fakes.stream import RETIREMENT_MARKER, FakeStream
 from tests.fakes.values import DATABASE, idle, ns, token
 from tests.fakes.virtual_time import run_in_virtual_time, virtual_time
 from tests.stage.process import Process
@@ -86,7 +87,7 @@ class _Servers:
     @property
     def markers(self):
         markers = (it for it in self.stream.messages if "_position" in it.subject)
-        return {it.collection for it in markers} - {RELEASE_MARKER}
+        return {it.collection for it in markers} - {RETIREMENT_MARKER}
 
     @asynccontextmanager
     async def instance(self):
@@ -469,7 +470,7 @@ async def _may_release(*, marker, before):
     await store.save(namespace, idle(5, 9, stream_seq=fence))
     drivers = {"oplog": servers.source, "store": store, "stream": servers.stream}
     discovery = discover(_SETTINGS.selections.searched(DATABASE), (), **drivers)
-    finished, error = await discovery.releaser.finished({namespace: token(2)}, before=token(before))
+    finished, error = await discovery.retirer.finished({namespace: token(2)}, before=token(before))
     assert error is None
     return namespace in finished
 
@@ -536,7 +537,7 @@ async def test_a_pause_requested_during_the_cleanup_of_a_dropped_collection_is_n
 
 @virtual_time
 async def test_a_marker_that_advances_during_the_cleanup_of_its_collection_is_removed_later():
-    """An owner that hasn't heard of the release yet moves the marker past the release record.
+    """An owner that hasn't heard of the release yet moves the marker past the retirement record.
 
     The checkpoint has to stay until a newer record covers that marker, or nothing would remove it.
     """
