@@ -7,7 +7,6 @@ from pathlib import Path
 from statistics import mean, stdev
 
 import pytest
-from bench.aged import ratio
 from bench.figures import RAW, percentile, print_medians, with_ratio_to_raw
 from bench.open_loop import THREADS, Load
 from bench.placement import speed_up
@@ -19,7 +18,7 @@ _ROOT = Path(__file__).parents[2]
 _COMMANDS = {
     path.stem for path in _ROOT.glob("bench/*.py") if '__name__ == "__main__"' in path.read_text()
 }
-_STARTED_BY_OTHERS = {"naive", "naive_trio", "traced_serve"}
+_STARTED_BY_OTHERS = {"naive", "naive_trio"}
 
 
 def test_the_manual_cites_every_benchmark():
@@ -50,17 +49,6 @@ def test_a_printed_ratio_is_the_quotient_of_the_printed_rates(capsys):
     print_medians("Backlog", {"rate": "{:.0f}", "ratio": "{:.2f}"}, with_ratio_to_raw(rounds))
     cells = re.findall(r"[\d.]+", capsys.readouterr().out)
     assert cells == ["1000", "1.00", "750", "0.75"]
-
-
-def test_the_growth_ratio_of_bytes_read_ignores_differences_within_one_storage_block():
-    """A benchmark compares how many bytes nats-server reads for a small and for a large stream.
-
-    JetStream reads whole storage blocks of several megabytes, so 100 KB versus 8 MB may only
-    reflect how full the last block is. Such a difference gives a ratio of 1.
-    """
-    assert ratio(100_000, 8_000_000) == 1
-    assert ratio(100_000, 40_000_000) > 2
-    assert ratio(200_000_000, 2_000_000_000) == 10
 
 
 def test_latency_is_measured_from_the_scheduled_write_time():
