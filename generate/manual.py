@@ -1,4 +1,4 @@
-"""Generates the manual's lists of settings, commands, metrics, problems, permissions and steps.
+"""Generates the manual's lists of settings, commands, metrics, problems and permissions.
 
 In a page, a generated part lies between `<!-- NAME: ... -->` and `<!-- end -->`.
 """
@@ -68,13 +68,6 @@ def _problems() -> Iterator[str]:
         yield f"| [`{kind.code}`]({link}) | {severity} | {cause} | {remedy} |"
 
 
-def _upgrade_steps() -> Iterator[str]:
-    """Copy the steps of the newest version from the changelog, whose links start at the root."""
-    changelog = (FOLDER.parent / "CHANGELOG.md").read_text()
-    steps = changelog.partition("### Upgrade steps\n\n")[2].partition("\n#")[0]
-    yield steps.replace("](docs/", "](")
-
-
 _PARTS: Mapping[str, Callable[[], Iterator[str]]] = {
     "settings": _settings,
     "sections": _sections,
@@ -83,7 +76,6 @@ _PARTS: Mapping[str, Callable[[], Iterator[str]]] = {
     "permissions": default_permissions,
     "other_permissions": other_permissions,
     "commands": reference,
-    "upgrade": _upgrade_steps,
 }
 
 
