@@ -72,8 +72,10 @@ def _problem_of(server: str) -> str | None:
         url = urlsplit(server)
     except ValueError:
         return "a server's URL has brackets that don't enclose an IPv6 address"
-    # The proxy of a WebSocket may need a parameter with an `@` in its value.
-    query = url.query.partition("=")[0] if url.scheme in WEBSOCKET_PORTS else url.query
+    # The proxy of a WebSocket may need a parameter with an `@` in its value. Without a path,
+    # `wss://user:12?a=b@host` looks the same, and its password would become the port.
+    has_parameters = url.scheme in WEBSOCKET_PORTS and url.path
+    query = url.query.partition("=")[0] if has_parameters else url.query
     if "@" in url.path + query + url.fragment:
         return "a server's URL has an @ after a /, a ? or a #"
     if not url.hostname or not url.hostname.isprintable() or " " in url.hostname:

@@ -49,7 +49,7 @@ def options_for(request):
         ("u:p@h", ["nats://h"], ("u", "p")),
         ("nats://h/path?x=y#z", ["nats://h/path?x=y#z"], ()),
         ("wss://h/nats?region=eu", ["wss://h/nats?region=eu"], ()),
-        ("wss://h:443?user=me@eu", ["wss://h:443?user=me@eu"], ()),
+        ("wss://h:443/?user=me@eu", ["wss://h:443/?user=me@eu"], ()),
         ("ws://h/a:b+c", ["ws://h/a:b+c"], ()),
         ("nats://u:two words@h", ["nats://h"], ("u", "two words")),
         ("nats://u:p@ss%2F@h", ["nats://h"], ("u", "p@ss/")),
