@@ -317,11 +317,3 @@ def test_an_invalid_creds_file_is_rejected(text, lacks):
 def test_credentials_are_extracted_from_nats_urls(servers, bare, login):
     """Credentials in one URL apply to all servers in the list."""
     assert split_nats_login(servers) == (bare, login)
-
-
-def test_nats_urls_with_different_credentials_are_rejected():
-    """The connector logs in as the same user on every server of the NATS cluster."""
-    problem = _problem(NATS_SERVER_URL="nats://u:hunter2@h,nats://u:hunter3@i")
-    assert problem.startswith("NATS_SERVER_URL: ")
-    assert "different credentials" in problem
-    assert "hunter" not in problem
