@@ -48,7 +48,7 @@ const (
 type verdict struct {
 	kind       verdictKind
 	reason     string
-	deliveries []delivery // with reopen, the messages before the doubtful gap
+	deliveries []delivery // with reopen, the messages before the suspected loss
 }
 
 const (
@@ -207,14 +207,14 @@ func (a *audit) passSilence(r *round, earlier *streamState) verdict {
 	}
 	isEmpty := end == a.position.seq
 	isShort := a.backlog > 0 && end >= a.backlogEnd
-	hasDoubt := isShort || a.isOtherStream() || a.lacksAnchor() || (!isEmpty && a.overtaken() != "")
+	suspectsLoss := isShort || a.isOtherStream() || a.lacksAnchor() || (!isEmpty && a.overtaken() != "")
 	isCheckDue := a.markedSeq < 0 || (r.isDue && a.markedSeq != end)
-	if r.marker == nil && (hasDoubt || isCheckDue) {
+	if r.marker == nil && (suspectsLoss || isCheckDue) {
 		return verdict{kind: needMarker}
 	}
 	switch l := *cmp.Or(r.marker, &link{}); {
 	case l.previous > end && covers(a.subject, l.events):
-		if hasDoubt {
+		if suspectsLoss {
 			return verdict{kind: wait} // that event will arrive, or a later round finds it gone
 		}
 	case a.isBroken(l):

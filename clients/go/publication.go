@@ -57,12 +57,12 @@ func (n *notedHistory) beside(present partitions) (h partitionHistory) {
 		return h
 	}
 	h.exists, h.sinceSeq = true, n.Since
-	for _, it := range n.Former {
-		if (partitions{it.Filter, it.Count, it.Field}) != present || present.count == 0 {
-			h.othersUntilSeq = max(h.othersUntilSeq, it.Until)
+	for _, former := range n.Former {
+		if (partitions{former.Filter, former.Count, former.Field}) != present || present.count == 0 {
+			h.othersUntilSeq = max(h.othersUntilSeq, former.Until)
 		}
-		if it.Field != "" && it.Until > h.keyedUntilSeq {
-			h.keyedUntilSeq, h.keyedField = it.Until, it.Field
+		if former.Field != "" && former.Until > h.keyedUntilSeq {
+			h.keyedUntilSeq, h.keyedField = former.Until, former.Field
 		}
 	}
 	return h
@@ -151,12 +151,12 @@ func publicationIn(marker *message, stream string) *publication {
 	found.history = fields.PartitionHistory.beside(found.partitions)
 	// A marker keeps its subject when the default database changes, but the events don't.
 	_, shortName, _ := strings.Cut(name, "%2E")
-	for _, each := range []string{name, shortName, toName(fields.Database) + "%2E" + name} {
-		if strings.HasPrefix(found.subject+".", stream+"."+each+".") {
-			if slices.Contains(strings.Split(found.subject, ".")[2:], each) {
+	for _, token := range []string{name, shortName, toName(fields.Database) + "%2E" + name} {
+		if strings.HasPrefix(found.subject+".", stream+"."+token+".") {
+			if slices.Contains(strings.Split(found.subject, ".")[2:], token) {
 				found.exactSubject = found.subject
 			}
-			found.subject = stream + "." + each + ".>"
+			found.subject = stream + "." + token + ".>"
 		}
 	}
 	if fields.Previous != nil {

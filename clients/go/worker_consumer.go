@@ -108,7 +108,7 @@ func (s *consumerState) stepTowards(window int) configFields {
 // durable is the consumer of one partition. It is safe for concurrent use.
 type durable struct {
 	name         string
-	generation   string // that of the consumer which this replica has joined; empty until then
+	generation   string // the generation of the consumer that this replica has joined; empty until then
 	updating     sync.Mutex
 	rejectsNotes atomic.Bool
 }

@@ -19,11 +19,11 @@ const lossLogInterval = 10 * time.Second
 // An outage must not hold up a shutdown for longer.
 const returnCheckTimeout = 10 * time.Second
 
-// lossWatch resolves the doubts of all partitions, which start no handler while they have a doubt.
+// lossWatch checks the suspected losses of all partitions. A partition with one starts no handler.
 // It has its own goroutine, and takes the replica's mutex only to look at the partitions.
 type lossWatch struct {
 	*replica
-	// The last missed event of each collection, because several doubts can reveal one loss.
+	// The last missed event of each collection, because several checks can reveal one loss.
 	reported       map[string]int64
 	tailReportedAt time.Time // by the server's clock
 
@@ -31,17 +31,17 @@ type lossWatch struct {
 	loggedAt  time.Time
 }
 
-// run returns the error of OnLost. The doubt then remains, for the next start.
+// run returns the error of OnLost. The next start then suspects that loss again.
 func (w *lossWatch) run(ctx context.Context) error {
 	for lookedAt := time.Now(); ; {
-		for _, d := range w.doubts() {
-			if err := w.resolve(ctx, d); err != nil {
+		for _, suspected := range w.suspectedLosses() {
+			if err := w.resolve(ctx, suspected); err != nil {
 				return err
 			}
-			w.dismiss(d)
+			w.dismiss(suspected)
 		}
 		w.wakeAll()
-		if w.doubtAlarm.wait(ctx, w.group.interval()); ctx.Err() != nil {
+		if w.lossAlarm.wait(ctx, w.group.interval()); ctx.Err() != nil {
 			return nil
 		}
 		if time.Since(lookedAt) >= w.group.interval() {
@@ -53,24 +53,24 @@ func (w *lossWatch) run(ctx context.Context) error {
 	}
 }
 
-func (w *lossWatch) doubts() (doubts []doubt) {
+func (w *lossWatch) suspectedLosses() (all []suspectedLoss) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	for _, p := range w.partitions {
-		for _, d := range p.progress.doubts {
-			if !slices.Contains(doubts, d) {
-				doubts = append(doubts, d)
+		for _, suspected := range p.progress.suspectedLosses {
+			if !slices.Contains(all, suspected) {
+				all = append(all, suspected)
 			}
 		}
 	}
-	return doubts
+	return all
 }
 
-func (w *lossWatch) dismiss(resolved doubt) {
+func (w *lossWatch) dismiss(resolved suspectedLoss) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	for _, p := range w.partitions {
-		p.progress.doubts = slices.DeleteFunc(p.progress.doubts, func(d doubt) bool { return d == resolved })
+		p.progress.suspectedLosses = slices.DeleteFunc(p.progress.suspectedLosses, func(it suspectedLoss) bool { return it == resolved })
 	}
 }
 
@@ -108,7 +108,7 @@ func (w *lossWatch) checkSlowest(ctx context.Context) error {
 	if seq = max(seq, state.deliveredSeq); stream.State.FirstSeq <= seq && !w.hasOldBacklog(stream) {
 		return nil
 	}
-	return w.resolve(ctx, doubt{kind: doubtGap, seq: seq})
+	return w.resolve(ctx, suspectedLoss{kind: lossGap, seq: seq})
 }
 
 func (w *lossWatch) hasOldBacklog(stream *streamState) bool {
@@ -120,19 +120,19 @@ func (w *lossWatch) hasOldBacklog(stream *streamState) bool {
 	})
 }
 
-func (w *lossWatch) resolve(ctx context.Context, d doubt) error {
+func (w *lossWatch) resolve(ctx context.Context, suspected suspectedLoss) error {
 	if w.group.stream().removesSingleMessages() { // then gaps are normal
 		return nil
 	}
 	var problem string
 	err := w.group.retry(ctx, func(ctx context.Context, a *api) (err error) {
-		switch d.kind {
-		case doubtLink:
-			problem = w.describeGaps(d.seq, d.link)
-		case doubtTail:
-			problem, err = w.checkTail(ctx, a, d)
+		switch suspected.kind {
+		case lossLink:
+			problem = w.describeGaps(suspected.seq, suspected.link)
+		case lossTail:
+			problem, err = w.checkTail(ctx, a, suspected)
 		default:
-			problem, err = w.checkGap(ctx, a, d)
+			problem, err = w.checkGap(ctx, a, suspected)
 		}
 		return err
 	})
@@ -195,10 +195,10 @@ func (w *lossWatch) describeGaps(seq int64, links ...link) string {
 	return strings.Join(gaps, "; ")
 }
 
-func (w *lossWatch) checkGap(ctx context.Context, a *api, d doubt) (string, error) {
+func (w *lossWatch) checkGap(ctx context.Context, a *api, suspected suspectedLoss) (string, error) {
 	var links []link
 	for _, name := range w.options.selection.names {
-		l, err := a.linkAfter(ctx, name, d.seq)
+		l, err := a.linkAfter(ctx, name, suspected.seq)
 		if err != nil {
 			return "", err
 		}
@@ -209,13 +209,13 @@ func (w *lossWatch) checkGap(ctx context.Context, a *api, d doubt) (string, erro
 		return "", err
 	}
 	lacksLinks := w.options.selection.hasGlobs || slices.Contains(links, link{})
-	if lacksLinks && (d.kind == doubtShrunk || !state.hasMarkers()) {
+	if lacksLinks && (suspected.kind == lossShrunk || !state.hasMarkers()) {
 		links = append(links, link{w.group.allEvents(), state.State.FirstSeq - 1})
 	}
 	isExcused := func(l link) bool {
-		return l.previous <= d.seq || (d.kind != doubtShrunk && l.previous <= w.group.floorSeq)
+		return l.previous <= suspected.seq || (suspected.kind != lossShrunk && l.previous <= w.group.floorSeq)
 	}
-	return w.describeGaps(d.seq, slices.DeleteFunc(links, isExcused)...), nil
+	return w.describeGaps(suspected.seq, slices.DeleteFunc(links, isExcused)...), nil
 }
 
 // linkAfter returns the link of the collection's first event after seq, or else of its marker.
@@ -235,8 +235,8 @@ func (a *api) linkAfter(ctx context.Context, collection string, seq int64) (link
 }
 
 // checkTail looks for newer messages under sequence numbers that the consumer has passed.
-func (w *lossWatch) checkTail(ctx context.Context, a *api, d doubt) (string, error) {
-	stored := time.Unix(0, d.storedNs)
+func (w *lossWatch) checkTail(ctx context.Context, a *api, suspected suspectedLoss) (string, error) {
+	stored := time.Unix(0, suspected.storedNs)
 	if stored.Before(w.tailReportedAt) {
 		return "", nil
 	}
@@ -257,7 +257,7 @@ func (w *lossWatch) checkTail(ctx context.Context, a *api, d doubt) (string, err
 	// Some servers, such as 2.12.1, search too far by time if markers have left gaps.
 	for _, name := range w.options.selection.names {
 		var event *message
-		l, err := a.linkAfter(ctx, name, d.seq)
+		l, err := a.linkAfter(ctx, name, suspected.seq)
 		if err == nil && l.previous > 0 {
 			event, err = a.firstAfter(ctx, l.events, l.previous-1)
 		}
@@ -266,10 +266,12 @@ func (w *lossWatch) checkTail(ctx context.Context, a *api, d doubt) (string, err
 		}
 		found = append(found, event)
 	}
-	isReused := func(event *message) bool { return event != nil && event.seq <= d.seq && event.stored().After(stored) }
-	if state.State.LastSeq >= d.seq && !slices.ContainsFunc(found, isReused) {
+	isReused := func(event *message) bool {
+		return event != nil && event.seq <= suspected.seq && event.stored().After(stored)
+	}
+	if state.State.LastSeq >= suspected.seq && !slices.ContainsFunc(found, isReused) {
 		return "", nil
 	}
 	w.tailReportedAt = state.Now
-	return fmt.Sprintf("the stream lost acknowledged messages, and the consumer skips the new ones up to sequence %d", d.seq), nil
+	return fmt.Sprintf("the stream lost acknowledged messages, and the consumer skips the new ones up to sequence %d", suspected.seq), nil
 }

@@ -183,7 +183,7 @@ func (p *partition) wantsMessages() bool {
 	if !p.window.isEmpty() {
 		return p.window.isPinned
 	}
-	isBusy := len(p.attempts.active) > 0 || len(p.progress.doubts) > 0
+	isBusy := len(p.attempts.active) > 0 || len(p.progress.suspectedLosses) > 0
 	return !p.standbys.haveTurn() && !isBusy && !p.isStopping()
 }
 

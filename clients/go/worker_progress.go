@@ -1,8 +1,8 @@
 // Follows how far a partition's consumer has got, and notices where it may have skipped. No I/O.
 //
 // JetStream moves a consumer past removed messages without a word. A replica sees only its own
-// deliveries, so it gathers doubts from these and from the consumer's state, and worker_losses.go
-// checks them against the stream.
+// deliveries, so it derives suspected losses from these and from the consumer's state, and
+// worker_losses.go checks them against the stream.
 
 package mnc
 
@@ -13,18 +13,18 @@ import (
 
 const progressNote = "mnc.progress"
 
-type doubtKind int
+type lossKind int
 
 const (
-	doubtGap    doubtKind = iota // nobody was watching
-	doubtShrunk                  // the backlog has shrunk by more than was delivered
-	doubtLink                    // link refers to a missing event
-	doubtTail                    // a server may have lost the stream's end, including the message of storedNs
+	lossGap    lossKind = iota // this replica saw no deliveries for a range of sequence numbers
+	lossShrunk                 // the backlog has shrunk by more than was delivered
+	lossLink                   // link refers to a missing event
+	lossTail                   // a server may have lost the stream's end, including the message of storedNs
 )
 
-// doubt is a reason to suspect that events after seq were never delivered.
-type doubt struct {
-	kind     doubtKind
+// suspectedLoss is a reason to suspect that events after seq were never delivered.
+type suspectedLoss struct {
+	kind     lossKind
 	seq      int64
 	link     link
 	storedNs int64
@@ -33,9 +33,9 @@ type doubt struct {
 // foreignLink stands for the link of a message that is not an event of the worker's collections.
 var foreignLink = link{events: "-"}
 
-// progress states that, apart from the doubts, the consumer has delivered all its messages up to seq.
+// progress states that the consumer has delivered all its messages up to seq, except for suspectedLosses.
 type progress struct {
-	doubts                    []doubt
+	suspectedLosses           []suspectedLoss
 	consumerSeq, seq, backlog int64
 	lastSeq, lastNs           int64 // identify the latest message that was delivered here
 	floorSeq                  int64
@@ -60,8 +60,8 @@ func newProgress(state *consumerState, all []*consumerState, floorSeq int64) *pr
 		p = &progress{seq: state.deliveredSeq, backlog: state.undelivered}
 	}
 	p.floorSeq, p.lastEvents = floorSeq, map[string]int64{}
-	if p.seq < p.lastSeq { // the replica returned messages, or ended with a doubt
-		p.doubts = []doubt{{kind: doubtShrunk, seq: p.seq}}
+	if p.seq < p.lastSeq { // the replica returned messages, or ended before a check
+		p.suspectedLosses = []suspectedLoss{{kind: lossShrunk, seq: p.seq}}
 	}
 	p.jump(state.consumerSeq, max(p.seq, p.lastSeq))
 	seq := p.seq
@@ -70,20 +70,20 @@ func newProgress(state *consumerState, all []*consumerState, floorSeq int64) *pr
 			seq = max(seq, other.deliveredSeq)
 		}
 	}
-	p.doubts = append(p.doubts, doubt{kind: doubtGap, seq: seq})
+	p.suspectedLosses = append(p.suspectedLosses, suspectedLoss{kind: lossGap, seq: seq})
 	return p
 }
 
-// note returns the text for the next replica, which finds unresolved doubts again.
+// note returns the text for the next replica, which finds unchecked suspected losses again.
 // unhandledSeq is the oldest message that was delivered but not handled, or 0.
 func (p *progress) note(unhandledSeq int64) string {
 	seq := p.seq
 	if unhandledSeq > 0 {
 		seq = unhandledSeq - 1
 	}
-	for _, d := range p.doubts {
-		if d.kind != doubtTail {
-			seq = min(seq, d.seq)
+	for _, suspected := range p.suspectedLosses {
+		if suspected.kind != lossTail {
+			seq = min(seq, suspected.seq)
 		}
 	}
 	return fmt.Sprint(p.consumerSeq, seq, p.backlog, p.lastSeq, p.lastNs)
@@ -96,11 +96,11 @@ func (p *progress) jump(consumerSeq, seq int64) {
 }
 
 func (p *progress) count(consumerSeq, backlog int64) {
-	isShrunk := func(d doubt) bool { return d.kind == doubtShrunk }
+	isShrunk := func(it suspectedLoss) bool { return it.kind == lossShrunk }
 	if deliveries := consumerSeq - p.consumerSeq; deliveries < 0 { // the consumer was reset
 		p.lastSeq, p.lastNs = 0, 0
-	} else if backlog+deliveries < p.backlog && !slices.ContainsFunc(p.doubts, isShrunk) {
-		p.doubts = append(p.doubts, doubt{kind: doubtShrunk, seq: p.seq})
+	} else if backlog+deliveries < p.backlog && !slices.ContainsFunc(p.suspectedLosses, isShrunk) {
+		p.suspectedLosses = append(p.suspectedLosses, suspectedLoss{kind: lossShrunk, seq: p.seq})
 	}
 	p.backlog = backlog
 }
@@ -115,7 +115,7 @@ func (p *progress) deliver(m *message, l link) {
 		p.isExact = isFirst
 	case isFirst && p.isExact:
 		if received := max(p.lastEvents[l.events], p.unseenSeq); l.previous > max(received, p.floorSeq) {
-			p.doubts = append(p.doubts, doubt{kind: doubtLink, seq: received, link: l})
+			p.suspectedLosses = append(p.suspectedLosses, suspectedLoss{kind: lossLink, seq: received, link: l})
 		}
 	case isFirst:
 		p.jump(m.consumerSeq(), m.seq)
@@ -139,14 +139,14 @@ func (p *progress) observe(state *consumerState, endSeq, eventSeq int64, wasInte
 	if wasInterrupted && state.deliveredSeq < p.lastSeq { // the server has moved it back
 		p.lastSeq, p.lastNs, p.isExact = 0, 0, false
 	} else if wasInterrupted && p.lastSeq > 0 {
-		p.doubts = append(p.doubts, doubt{kind: doubtTail, seq: p.lastSeq, storedNs: p.lastNs})
+		p.suspectedLosses = append(p.suspectedLosses, suspectedLoss{kind: lossTail, seq: p.lastSeq, storedNs: p.lastNs})
 	}
 	if state.consumerSeq != p.consumerSeq || !p.isExact {
 		p.jump(state.consumerSeq, state.deliveredSeq)
 	}
 	if state.undelivered == 0 {
 		if eventSeq > p.seq {
-			p.doubts = append(p.doubts, doubt{kind: doubtGap, seq: p.seq})
+			p.suspectedLosses = append(p.suspectedLosses, suspectedLoss{kind: lossGap, seq: p.seq})
 		}
 		p.seq = max(p.seq, endSeq, eventSeq)
 	}

@@ -29,9 +29,9 @@ type replica struct {
 	// Whether another replica is to continue once this one has stopped.
 	isRejoining atomic.Bool
 
-	scheduleAlarm, doubtAlarm alarm
-	scheduleTimer             *time.Timer // rings scheduleAlarm when a call that was held back is due
-	calls                     sync.WaitGroup
+	scheduleAlarm, lossAlarm alarm
+	scheduleTimer            *time.Timer // rings scheduleAlarm when a call that was held back is due
+	calls                    sync.WaitGroup
 
 	mu             sync.Mutex
 	partitions     []*partition // the slice itself never changes
@@ -59,7 +59,7 @@ func runReplica(ctx context.Context, g *group) *replica {
 	options := g.options
 	r := &replica{
 		options: options, group: g, lasting: context.WithoutCancel(ctx),
-		scheduleAlarm: newAlarm(), doubtAlarm: newAlarm(), policy: newPolicy(options.RetryDelay, options.MaxAttempts),
+		scheduleAlarm: newAlarm(), lossAlarm: newAlarm(), policy: newPolicy(options.RetryDelay, options.MaxAttempts),
 	}
 	r.losses = &lossWatch{replica: r, reported: map[string]int64{}}
 	r.ordering, r.sharing = &ordering{options: options}, &sharing{replica: r}
@@ -183,8 +183,8 @@ func (r *replica) updatePhase() {
 func (r *replica) schedule() {
 	var windows []*window
 	for _, p := range r.partitions {
-		if len(p.progress.doubts) > 0 {
-			r.doubtAlarm.ring()
+		if len(p.progress.suspectedLosses) > 0 {
+			r.lossAlarm.ring()
 		} else if !p.window.isPinned || !r.isStopping() {
 			windows = append(windows, p.window)
 		}

@@ -374,7 +374,7 @@ func (w *window) failedHeads() (heads []*entry) {
 	if !w.mayHaveFailures() || !w.isPinned {
 		return nil
 	}
-	seen, mayPass, endSeq := map[string]bool{}, true, w.lastFailedSeq
+	seen, mayOvertake, endSeq := map[string]bool{}, true, w.lastFailedSeq
 	w.lastFailedSeq = 0
 	for index, e := range w.entries {
 		if e.seq > endSeq {
@@ -382,7 +382,7 @@ func (w *window) failedHeads() (heads []*entry) {
 		}
 		if e.role() != roleNew {
 			w.lastFailedSeq = e.seq
-			isNext := mayPass && !e.isAmong(seen)
+			isNext := mayOvertake && !e.isAmong(seen)
 			if e.key == "" || e.boundary != "" {
 				isNext = index == 0 || w.mayPassFailures(e)
 			}
@@ -390,7 +390,7 @@ func (w *window) failedHeads() (heads []*entry) {
 				heads = append(heads, e)
 			}
 		}
-		mayPass = mayPass && w.isKeyed && e.key != ""
+		mayOvertake = mayOvertake && w.isKeyed && e.key != ""
 		e.addTo(seen)
 	}
 	return heads

@@ -32,7 +32,7 @@ class Failure(NamedTuple):
 
     affects: Callable[[int], bool] = lambda _: False
     """Whether the change with this sequence number fails. The others are *healthy*."""
-    refuses: Callable[["Cell", Attempt], bool] = lambda *_: False
+    rejects: Callable[["Cell", Attempt], bool] = lambda *_: False
     """Whether a call fails, whatever its changes."""
     is_permanent: bool = False
     takes_s: float = 0.0625
@@ -55,17 +55,17 @@ def _is_of_run(seq: int) -> bool:
 
 
 FAILURES: Final[Mapping[str, Failure]] = {
-    "full outage": Failure(refuses=lambda *_: True),
+    "full outage": Failure(rejects=lambda *_: True),
     "tenant fails": Failure(lambda seq: seq % 5 == 0),
     "tenant times out": Failure(lambda seq: seq % 5 == 0, takes_s=TIMEOUT_S),
-    "rate limit": Failure(refuses=_is_over_limit),
-    "5 % at random": Failure(refuses=lambda cell, _: cell.world.random.random() < 0.05),
-    "30 % at random": Failure(refuses=lambda cell, _: cell.world.random.random() < 0.3),
+    "rate limit": Failure(rejects=_is_over_limit),
+    "5 % at random": Failure(rejects=lambda cell, _: cell.world.random.random() < 0.05),
+    "30 % at random": Failure(rejects=lambda cell, _: cell.world.random.random() < 0.3),
     "few invalid": Failure(_is_of_few, is_permanent=True),
     "run of invalid": Failure(_is_of_run, is_permanent=True),
-    "broken replica": Failure(refuses=lambda cell, it: it.replica is cell.first_owner),
-    "RateLimitError": Failure(refuses=_is_over_limit, outcome="rate limited", has_time=True),
-    "RateLimitError without a time": Failure(refuses=_is_over_limit, outcome="rate limited"),
+    "broken replica": Failure(rejects=lambda cell, it: it.replica is cell.first_owner),
+    "RateLimitError": Failure(rejects=_is_over_limit, outcome="rate limited", has_time=True),
+    "RateLimitError without a time": Failure(rejects=_is_over_limit, outcome="rate limited"),
     "few PermanentErrors": Failure(_is_of_few, is_permanent=True, outcome="permanent"),
     "run of PermanentErrors": Failure(_is_of_run, is_permanent=True, outcome="permanent"),
 }
@@ -100,7 +100,7 @@ class Cell:
         failure = self.failure
         self.calls[int(attempt.began_at_s)] += 1
         applies = failure.is_permanent or attempt.began_at_s < self.ends_at_s
-        if applies and (any(map(failure.affects, attempt.seqs)) or failure.refuses(self, attempt)):
+        if applies and (any(map(failure.affects, attempt.seqs)) or failure.rejects(self, attempt)):
             attempt.outcome, attempt.takes_s = failure.outcome, failure.takes_s
             if failure.has_time:
                 attempt.retry_after_s = 1 - attempt.began_at_s % 1

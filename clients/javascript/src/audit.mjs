@@ -31,7 +31,7 @@ import { publicationIn } from "./publication.mjs";
  * @typedef {object} Verdict
  * @property {"state" | "marker" | "search" | "wait" | "accept" | "reopen" | "lost"} kind
  * @property {string} [reason]
- * @property {Delivery[]} [deliveries] With `reopen`, the messages before the doubtful gap.
+ * @property {Delivery[]} [deliveries] With `reopen`, the messages before the suspected loss.
  */
 
 const RESTORED = "it has reused sequence numbers, as it does after a restore";
@@ -200,14 +200,14 @@ export class Audit {
     if (this.#isNew) this.position = { ...this.position, seq: end, floor: end };
     const isEmpty = end === this.position.seq;
     const isShort = this.#backlog > 0 && end >= this.#backlogEnd;
-    const hasDoubt =
+    const suspectsLoss =
       isShort || this.#isOtherStream() || this.#lacksAnchor() || (!isEmpty && this.#overtaken());
     const isCheckDue = this.#markedSeq < 0 || (round.isDue && this.#markedSeq !== end);
-    if (!round.marker && (hasDoubt || isCheckDue)) return { kind: "marker" };
+    if (!round.marker && (suspectsLoss || isCheckDue)) return { kind: "marker" };
     const link = round.marker ?? NO_LINK;
     if (link.previous > end && covers(this.subject, link.events)) {
       // That event will arrive, or a later round finds it gone.
-      if (hasDoubt) return { kind: "wait" };
+      if (suspectsLoss) return { kind: "wait" };
     } else if (this.#isBroken(link, this.position.anchor ?? 0)) {
       return this.#suspect(`message ${link.previous} was removed before it was read`);
     } else if (isShort && (this.#hasBacklogGap || !this.#isAnchor(link))) {

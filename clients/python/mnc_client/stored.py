@@ -45,9 +45,10 @@ _Parts = tuple[str, dict[str, str], bytes, dict[str, Any]]
 
 def _parse_stored(record: Mapping[str, Any]) -> _Parts:
     kept = {name: record[name] for name in ("action", "sequence", "attempt")}
-    it = record["message"]
-    data = it["payload"].encode() if "payload" in it else b64decode(it["payloadBase64"])
-    return it["subject"], dict(it["headers"]), data, kept
+    message = record["message"]
+    is_text = "payload" in message
+    data = message["payload"].encode() if is_text else b64decode(message["payloadBase64"])
+    return message["subject"], dict(message["headers"]), data, kept
 
 
 def _parse_line(line: Mapping[str, Any]) -> _Parts:

@@ -117,8 +117,8 @@ async def carry_out(api: StreamApi, worker: Worker, changes: Sequence[Change]) -
 
 def _report(worker: Worker, done: Sequence[requests.Skipped]) -> None:
     count = sum(it.changes for it in done)
-    doubt = "" if all(it.is_certain for it in done) else ", unless already handled or skipped"
-    print_line(f"{worker.name}: skipped {count:,} change{'s' * (count != 1)}{doubt}")
+    caveat = "" if all(it.is_certain for it in done) else ", unless already handled or skipped"
+    print_line(f"{worker.name}: skipped {count:,} change{'s' * (count != 1)}{caveat}")
     if denial := next((it.denial for it in done if it.denial), None):
         tell(f"the replicas weren't told: {denial}")
     if any(it.needs_restart for it in done):

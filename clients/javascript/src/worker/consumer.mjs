@@ -65,7 +65,7 @@ export class ConsumerState {
 
 /** The consumer of one partition. */
 export class Consumer {
-  /** That of the consumer which this replica has joined; empty until then. */
+  /** The generation of the consumer that this replica has joined; empty until then. */
   generation = "";
   #lastUpdate = Promise.resolve();
   #takesNotes = true;

@@ -1,6 +1,5 @@
 // Checks whether suspected gaps are real, and reports the changes that a worker has missed.
 
-import { isDeepStrictEqual } from "node:util";
 import { linkOf } from "../audit.mjs";
 import { NO_LINK, toMs } from "../delivery.mjs";
 import { warn, workLost } from "../errors.mjs";
@@ -11,18 +10,18 @@ import { Alarm, now, unless } from "./waiting.mjs";
 
 /** @import { Link, Message } from "../delivery.mjs" */
 /** @import { Api } from "../session.mjs" */
-/** @import { Doubt, Progress } from "./progress.mjs" */
+/** @import { SuspectedLoss, Progress } from "./progress.mjs" */
 /** @import { Replica } from "./replica.mjs" */
 
 const CHECK_MS = 10_000;
 /** A worker that retention has overtaken finds a new gap with every change. */
 const LOG_EVERY_MS = 10_000;
 
-/** Resolves the doubts of all partitions. Each starts no handler while it has a doubt. */
+/** Checks the suspected losses of all partitions. A partition with one starts no handler. */
 export class LossWatch {
-  /** Set it when there is a new doubt, and at a shutdown. */
+  /** Set it when a loss is suspected, and at a shutdown. */
   alarm = new Alarm();
-  /** @type {Map<string, number>} Each collection's last missed event: doubts can share a loss. */
+  /** @type {Map<string, number>} Each collection's last missed event: checks can share a loss. */
   #reported = new Map();
   #tailReportedAtMs = 0;
   #loggedAtMs = -Infinity;
@@ -34,7 +33,7 @@ export class LossWatch {
   }
 
   /**
-   * Throws what `onLost` throws. The doubt then remains, for the next start.
+   * Throws what `onLost` throws. The next start then suspects that loss again.
    *
    * @param {Progress[]} partitions
    */
@@ -42,12 +41,10 @@ export class LossWatch {
     const { group, stopping } = this.#replica;
     let lookedAtMs = now();
     while (!stopping.aborted) {
-      const doubt = partitions.find((it) => it.doubts.length)?.doubts[0];
-      if (doubt) {
-        await this.#resolve(doubt);
-        for (const each of partitions) {
-          each.doubts = each.doubts.filter((it) => !isDeepStrictEqual(it, doubt));
-        }
+      const suspected = partitions.find((it) => it.suspectedLosses.length)?.suspectedLosses[0];
+      if (suspected) {
+        await this.#resolve(suspected);
+        for (const progress of partitions) progress.dismiss(suspected);
         this.#replica.resume();
       } else if (now() >= lookedAtMs + group.intervalMs) {
         lookedAtMs = now();
@@ -81,13 +78,14 @@ export class LossWatch {
     }
   }
 
-  /** @param {Doubt} doubt */
-  async #resolve(doubt) {
+  /** @param {SuspectedLoss} suspected */
+  async #resolve(suspected) {
     const { group } = this.#replica;
     if (group.streamState.removesSingleMessages) return; // then gaps are normal
     const problem = await group.retry(async (api) => {
-      if (doubt.kind === "link") return this.#describeGap(doubt.link, doubt.seq);
-      return doubt.kind === "tail" ? this.#checkTail(api, doubt) : this.#checkGap(api, doubt);
+      if (suspected.kind === "link") return this.#describeGap(suspected.link, suspected.seq);
+      if (suspected.kind === "tail") return this.#checkTail(api, suspected);
+      return this.#checkGap(api, suspected);
     });
     if (problem) await this.report(problem);
   }
@@ -136,7 +134,7 @@ export class LossWatch {
 
   /**
    * @param {Api} api
-   * @param {Doubt} doubt
+   * @param {SuspectedLoss} suspected
    */
   async #checkGap(api, { kind, seq }) {
     const { group, options } = this.#replica;
@@ -159,7 +157,7 @@ export class LossWatch {
    * Look for newer messages under sequence numbers that the consumer has passed.
    *
    * @param {Api} api
-   * @param {{seq: number, storedNs: bigint}} doubt
+   * @param {{seq: number, storedNs: bigint}} suspected
    */
   async #checkTail(api, { seq, storedNs }) {
     if (toMs(storedNs) < this.#tailReportedAtMs) return "";

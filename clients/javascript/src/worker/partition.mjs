@@ -183,7 +183,7 @@ export class Partition {
 
   #wantsMessages() {
     if (this.window.size) return this.window.isPinned;
-    const isBusy = this.attempts.running.size || this.progress.doubts.length;
+    const isBusy = this.attempts.running.size || this.progress.suspectedLosses.length;
     return !(this.#standbys.haveTurn || isBusy || this.#replica.stopping.aborted);
   }
 

@@ -1,8 +1,10 @@
 // Follows how far a partition's consumer has got, and notices where it may have skipped. Pure.
 //
 // JetStream moves a consumer past removed messages without a word. A replica sees only its own
-// deliveries, so it gathers *doubts* from these and from the consumer's state, and losses.mjs checks
-// them against the stream.
+// deliveries, so it derives suspected losses from these and from the consumer's state, and losses.mjs
+// checks them against the stream.
+
+import { isDeepStrictEqual } from "node:util";
 
 /** @import { Link, Message } from "../delivery.mjs" */
 /** @import { ConsumerState } from "./consumer.mjs" */
@@ -14,14 +16,14 @@ const NO_MESSAGE = { seq: 0, storedNs: 0n };
 /**
  * A reason to suspect that events after `seq` were never delivered.
  *
- * - `gap`: nobody was watching.
+ * - `gap`: this replica saw no deliveries for a range of sequence numbers.
  * - `shrunk`: the backlog has shrunk by more than was delivered.
  * - `link`: `link` refers to a missing event.
  * - `tail`: a server may have lost the stream's end, including the message stored at `storedNs`.
  *
  * @typedef {{seq: number} & (
  *   {kind: "gap" | "shrunk"} | {kind: "link", link: Link} | {kind: "tail", storedNs: bigint}
- * )} Doubt
+ * )} SuspectedLoss
  */
 
 /**
@@ -37,11 +39,11 @@ function noteIn(state) {
   return consumerSeq === state.consumerSeq ? { seq, backlog, last } : null;
 }
 
-/** Apart from the `doubts`, the consumer has delivered all its messages up to `seq`. */
+/** The consumer has delivered all its messages up to `seq`, except for `suspectedLosses`. */
 export class Progress {
   seq = 0;
-  /** @type {Doubt[]} */
-  doubts = [];
+  /** @type {SuspectedLoss[]} */
+  suspectedLosses = [];
   #consumerSeq = 0;
   #unseenSeq = 0;
   /** @type {Map<string, number>} Each collection's last event since #unseenSeq, by subject filter. */
@@ -62,11 +64,11 @@ export class Progress {
     this.#last = note?.last ?? NO_MESSAGE;
     this.backlog = note?.backlog ?? state.undelivered;
     this.#jump(state.consumerSeq, note ? Math.max(note.seq, note.last.seq) : state.deliveredSeq);
-    // The last replica may have returned messages, or ended with a doubt.
-    if (note && note.seq < note.last.seq) this.doubts.push({ kind: "shrunk", seq: note.seq });
+    // The last replica may have returned messages, or ended before a check.
+    if (note && note.seq < note.last.seq) this.suspectedLosses.push({ kind: "shrunk", seq: note.seq });
     // A quiet partition's own numbers may be far older than the worker's last run.
     const others = partitions.filter((it) => !noteIn(it)).map((it) => it.deliveredSeq);
-    this.doubts.push({ kind: "gap", seq: Math.max(this.seq, ...others) });
+    this.suspectedLosses.push({ kind: "gap", seq: Math.max(this.seq, ...others) });
   }
 
   /** When the latest message that was delivered here was stored; 0 if there is none. */
@@ -75,14 +77,19 @@ export class Progress {
   }
 
   /**
-   * Return the note for the next replica, which finds unresolved doubts again.
+   * Return the note for the next replica, which finds unchecked suspected losses again.
    *
    * @param {number} unhandledSeq The oldest message that was delivered but not handled, or 0.
    */
   toNote(unhandledSeq) {
-    const doubted = this.doubts.filter((it) => it.kind !== "tail").map((it) => it.seq);
-    const seq = Math.min(unhandledSeq ? unhandledSeq - 1 : this.seq, ...doubted);
+    const unchecked = this.suspectedLosses.filter((it) => it.kind !== "tail").map((it) => it.seq);
+    const seq = Math.min(unhandledSeq ? unhandledSeq - 1 : this.seq, ...unchecked);
     return [this.#consumerSeq, seq, this.backlog, this.#last.seq, this.#last.storedNs].join(" ");
+  }
+
+  /** @param {SuspectedLoss} checked */
+  dismiss(checked) {
+    this.suspectedLosses = this.suspectedLosses.filter((it) => !isDeepStrictEqual(it, checked));
   }
 
   /**
@@ -107,8 +114,8 @@ export class Progress {
     const hasShrunk = backlog + deliveries < this.backlog;
     if (deliveries < 0) {
       this.#last = NO_MESSAGE; // the consumer was reset
-    } else if (hasShrunk && this.doubts.every((it) => it.kind !== "shrunk")) {
-      this.doubts.push({ kind: "shrunk", seq: this.seq });
+    } else if (hasShrunk && this.suspectedLosses.every((it) => it.kind !== "shrunk")) {
+      this.suspectedLosses.push({ kind: "shrunk", seq: this.seq });
     }
     this.backlog = backlog;
   }
@@ -129,7 +136,7 @@ export class Progress {
     } else if (this.#isExact) {
       const received = Math.max(this.#lastEvents.get(link.events) ?? 0, this.#unseenSeq);
       if (link.previous > Math.max(received, this.#floorSeq) && !redelivered) {
-        this.doubts.push({ kind: "link", seq: received, link });
+        this.suspectedLosses.push({ kind: "link", seq: received, link });
       }
     } else if (!redelivered) {
       this.#jump(consumerSeq, seq);
@@ -165,13 +172,13 @@ export class Progress {
       this.#last = NO_MESSAGE; // the server has moved the consumer back
       this.#isExact = false;
     } else if (wasInterrupted && this.#last.seq) {
-      this.doubts.push({ kind: "tail", ...this.#last });
+      this.suspectedLosses.push({ kind: "tail", ...this.#last });
     }
     if (state.consumerSeq !== this.#consumerSeq || !this.#isExact) {
       this.#jump(state.consumerSeq, state.deliveredSeq);
     }
     if (!state.undelivered) {
-      if (eventSeq > this.seq) this.doubts.push({ kind: "gap", seq: this.seq });
+      if (eventSeq > this.seq) this.suspectedLosses.push({ kind: "gap", seq: this.seq });
       this.seq = Math.max(this.seq, endSeq, eventSeq);
     }
   }

@@ -164,7 +164,7 @@ export class Replica {
     const owners = new Map();
     for (const { window, progress, attempts } of this.partitions) {
       const isClosing = window.isPinned && this.stopping.aborted;
-      if (progress.doubts.length) this.losses.alarm.set();
+      if (progress.suspectedLosses.length) this.losses.alarm.set();
       else if (window.size && !isClosing) owners.set(window, attempts);
     }
     if (!owners.size) return;

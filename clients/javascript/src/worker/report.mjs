@@ -279,10 +279,10 @@ export class Report {
     const isIdle = nowMs >= this.#idleFromMs;
     const words = [];
     let unsureSeq = 0;
-    for (const [seq, it] of failing.slice(0, MAX_LISTED)) {
-      const isCurrent = it.successes === this.#successes && (isIdle || this.#hasEnded);
-      words.push(`${it.isOvertaken || isCurrent ? "" : "w"}${seq}=${it.errorType}`);
-      if (isCurrent && !it.isOvertaken) unsureSeq = seq;
+    for (const [seq, failure] of failing.slice(0, MAX_LISTED)) {
+      const isCurrent = failure.successes === this.#successes && (isIdle || this.#hasEnded);
+      words.push(`${failure.isOvertaken || isCurrent ? "" : "w"}${seq}=${failure.errorType}`);
+      if (isCurrent && !failure.isOvertaken) unsureSeq = seq;
     }
     if (failing.length > MAX_LISTED) words.push(`more=${failing.length - MAX_LISTED}`);
     if (this.#allFail(nowMs)) words.push("all_fail=1");

@@ -14,7 +14,7 @@ export const now = () => performance.now();
 export const after = (delayMs, action) => setTimeout(action, Math.min(delayMs + 2, MAX_TIMER_MS));
 
 /**
- * Return the result of an action that heeds `signal`, or undefined if the signal has ended it.
+ * Return the result of an action that takes `signal`, or undefined if the signal has ended it.
  *
  * @template T
  * @param {AbortSignal} signal

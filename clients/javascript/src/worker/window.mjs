@@ -454,7 +454,7 @@ export class Window {
     const heads = [];
     const seen = new Set();
     const endSeq = this.#lastFailedSeq;
-    let mayPass = true;
+    let mayOvertake = true;
     this.#lastFailedSeq = 0;
     for (const entry of this.entries.values()) {
       if (entry.seq > endSeq) break;
@@ -462,11 +462,11 @@ export class Window {
         this.#lastFailedSeq = entry.seq;
         const isNext =
           entry.key && !entry.boundary
-            ? mayPass && !entry.isAmong(seen)
+            ? mayOvertake && !entry.isAmong(seen)
             : !seen.size || this.#mayPassFailures(entry);
         if (isNext && entry.state === "waiting") heads.push(entry);
       }
-      mayPass &&= this.#isKeyed && entry.key !== "";
+      mayOvertake &&= this.#isKeyed && entry.key !== "";
       entry.addTo(seen);
     }
     return heads;

@@ -66,7 +66,7 @@ export type Verdict = {
     kind: "state" | "marker" | "search" | "wait" | "accept" | "reopen" | "lost";
     reason?: string | undefined;
     /**
-     * With `reopen`, the messages before the doubtful gap.
+     * With `reopen`, the messages before the suspected loss.
      */
     deliveries?: Delivery[] | undefined;
 };

@@ -100,7 +100,7 @@ class Consumer:
     def __init__(self, name: str) -> None:
         self.name = name
         self.generation = ""
-        """That of the consumer which this replica has joined; empty until then."""
+        """The generation of the consumer that this replica has joined; empty until then."""
         self._updating = asyncio.Lock()
         self._takes_notes = True
 

@@ -52,7 +52,7 @@ export class ConsumerState {
 export class Consumer {
     /** @param {string} name */
     constructor(name: string);
-    /** That of the consumer which this replica has joined; empty until then. */
+    /** The generation of the consumer that this replica has joined; empty until then. */
     generation: string;
     name: string;
     /**

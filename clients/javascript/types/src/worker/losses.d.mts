@@ -1,11 +1,11 @@
-/** Resolves the doubts of all partitions. Each starts no handler while it has a doubt. */
+/** Checks the suspected losses of all partitions. A partition with one starts no handler. */
 export class LossWatch {
     /** @param {Replica} replica */
     constructor(replica: Replica);
-    /** Set it when there is a new doubt, and at a shutdown. */
+    /** Set it when a loss is suspected, and at a shutdown. */
     alarm: Alarm;
     /**
-     * Throws what `onLost` throws. The doubt then remains, for the next start.
+     * Throws what `onLost` throws. The next start then suspects that loss again.
      *
      * @param {Progress[]} partitions
      */

@@ -1,7 +1,7 @@
 /** @import { Link, Message } from "../delivery.mjs" */
 /** @import { ConsumerState } from "./consumer.mjs" */
 export const PROGRESS_NOTE: "mnc.progress";
-/** Apart from the `doubts`, the consumer has delivered all its messages up to `seq`. */
+/** The consumer has delivered all its messages up to `seq`, except for `suspectedLosses`. */
 export class Progress {
     /**
      * @param {ConsumerState} state
@@ -10,17 +10,19 @@ export class Progress {
      */
     constructor(state: ConsumerState, partitions: ConsumerState[], floorSeq: number);
     seq: number;
-    /** @type {Doubt[]} */
-    doubts: Doubt[];
+    /** @type {SuspectedLoss[]} */
+    suspectedLosses: SuspectedLoss[];
     backlog: number;
     /** When the latest message that was delivered here was stored; 0 if there is none. */
     get lastStoredNs(): bigint;
     /**
-     * Return the note for the next replica, which finds unresolved doubts again.
+     * Return the note for the next replica, which finds unchecked suspected losses again.
      *
      * @param {number} unhandledSeq The oldest message that was delivered but not handled, or 0.
      */
     toNote(unhandledSeq: number): string;
+    /** @param {SuspectedLoss} checked */
+    dismiss(checked: SuspectedLoss): void;
     /**
      * Note a delivery. Pass its link only if the consumer gets the whole collection.
      *
@@ -45,12 +47,12 @@ export class Progress {
 /**
  * A reason to suspect that events after `seq` were never delivered.
  *
- * - `gap`: nobody was watching.
+ * - `gap`: this replica saw no deliveries for a range of sequence numbers.
  * - `shrunk`: the backlog has shrunk by more than was delivered.
  * - `link`: `link` refers to a missing event.
  * - `tail`: a server may have lost the stream's end, including the message stored at `storedNs`.
  */
-export type Doubt = {
+export type SuspectedLoss = {
     seq: number;
 } & ({
     kind: "gap" | "shrunk";

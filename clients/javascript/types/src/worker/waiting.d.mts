@@ -1,5 +1,5 @@
 /**
- * Return the result of an action that heeds `signal`, or undefined if the signal has ended it.
+ * Return the result of an action that takes `signal`, or undefined if the signal has ended it.
  *
  * @template T
  * @param {AbortSignal} signal
