@@ -45,8 +45,6 @@ class Report(NamedTuple):
     """The type of the error with which `on_give_up` has ended a replica."""
     barrier: str = ""
     """The operation of an event that waits for all earlier changes, and holds up all later ones."""
-    reads_skips: bool = False
-    """Whether the replica is known to read `mnc.workers.skip_note`."""
     slow_call: tuple[int, int] | None = None
     """The first sequence number and the size of a call that has outlasted its time."""
     is_rate_limited: bool = False
@@ -89,7 +87,6 @@ class Report(NamedTuple):
             unsure=unsure,
             give_up_error=words.get("on_give_up", "") if failing else "",
             barrier=words.get("barrier", ""),
-            reads_skips="idle" in words or "rate_limited" in words,
             slow_call=slow_call if is_live and consumer.may_hold(slow_call[0]) else None,
             is_rate_limited=is_live and "rate_limited" in words and consumer.backlog > 0,
         )
@@ -107,7 +104,6 @@ class Report(NamedTuple):
             unsure=sorted(seq for it in reports for seq in it.unsure),
             give_up_error=max(it.give_up_error for it in reports),
             barrier=max(it.barrier for it in reports),
-            reads_skips=any(it.reads_skips for it in reports),
             slow_call=min((it.slow_call for it in reports if it.slow_call), default=None),
             is_rate_limited=any(it.is_rate_limited for it in reports),
             limit_s=max(it.limit_s for it in reports),
