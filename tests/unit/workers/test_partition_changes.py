@@ -17,7 +17,7 @@ from mnc.nats.markers.subject_history import Partitioning, Shape, SubjectHistory
 from mnc.position.model import Marker, Position
 from mnc.workers.former_subjects import missed
 from mnc.workers.layout import Layout
-from mnc.workers.partition_changes import Teams, Timeline, order_warning
+from mnc.workers.partition_changes import Teams, intact_ranges, order_warning
 
 _DEFAULT = "{stream}.{collection}.{operation}.{id}"
 _TENANTS = "{stream}.{database}.{collection}.{operation}.{id}"
@@ -66,7 +66,7 @@ def _history_for(marker, partitions, *, now_s=0, found_seq=0):
     return marker.history_for(_shape(partitions), now_s=now_s, found_seq=found_seq)
 
 
-def _timeline(*periods):
+def _publish(*periods):
     """Publish some events with each setting. The first ends at the time 10, the next at 20."""
     history, events = SubjectHistory(_shape(periods[0][0]), 0), []
     for number, (partitions, count) in enumerate(periods, 1):
@@ -74,7 +74,7 @@ def _timeline(*periods):
         if number < len(periods):
             marker = _stored(partitions, history, last_event_seq=len(events), seq=len(events) + 1)
             history = _history_for(marker, periods[number][0], now_s=10 * number)
-    return Timeline(history), events
+    return history, events
 
 
 @pytest.mark.parametrize("seed", [0])
@@ -82,13 +82,13 @@ def test_the_history_knows_the_last_event_with_other_partitions_and_only_true_ra
     rng, choices = random.Random(seed), ["8", "16", "8:key", "8:customer", ""]
     for _ in range(200):
         periods = [(rng.choice(choices), rng.choice([0, 1, 3])) for _ in range(rng.randint(1, 7))]
-        timeline, events = _timeline(*periods, (rng.choice(choices), 0))
-        assert len(timeline.history.periods) <= 3 * len(choices)
+        history, events = _publish(*periods, (rng.choice(choices), 0))
+        assert len(history.periods) <= 3 * len(choices)
         for own in map(_partitioning, choices[:-1]):
-            if own == timeline.present:
+            if own == history.present.partitioning:
                 others = [seq for seq, it in enumerate(events, 1) if it != own]
-                assert timeline.history.others_until(own) == max(others, default=0), periods
-            for after, until in timeline.intact_ranges(Layout(*own)):
+                assert history.others_until(own) == max(others, default=0), periods
+            for after, until in intact_ranges(history, Layout(*own)):
                 assert {*events[after : int(min(until, len(events)))]} <= {own}, periods
 
 
@@ -99,15 +99,15 @@ def test_after_a_revert_the_events_name_what_a_worker_without_partitions_has_mis
     partitioned = [with_partitions(shape, "16", position) for position in positions_in(shape)]
     for between in (*partitioned, *SHAPES):
         is_missed = not covers(whole, _events(between))
-        timeline, _ = _timeline((shape, 20), (between, 30), (shape, 0))
+        history, _ = _publish((shape, 20), (between, 30), (shape, 0))
         expected = "Mnc-Other-Subjects: 50\r\n" if is_missed else ""
-        assert timeline.history.header_lines(whole) == expected, between
+        assert history.header_lines(whole) == expected, between
         for floor_seq in (20, 50):
             worker = listed(subject=whole, notes={"mnc.floor": str(floor_seq)})
-            assert bool(missed(worker, timeline.history)) == (is_missed and floor_seq < 50), between
+            assert bool(missed(worker, history)) == (is_missed and floor_seq < 50), between
 
-        unused, _ = _timeline((shape, 20), (between, 0), (shape, 0))
-        assert not unused.history.header_lines(whole), between
+        unused, _ = _publish((shape, 20), (between, 0), (shape, 0))
+        assert not unused.header_lines(whole), between
 
 
 @pytest.mark.parametrize(
@@ -123,9 +123,9 @@ def test_after_a_revert_the_events_name_what_a_worker_without_partitions_has_mis
 def test_a_plain_consumer_misses_the_events_of_reverted_partitions_outside_of_its_filter(
     subject, created_s, is_missed
 ):
-    timeline, _ = _timeline((_DEFAULT, 1), (with_partitions(_DEFAULT, "4", 2), 1), (_DEFAULT, 0))
+    history, _ = _publish((_DEFAULT, 1), (with_partitions(_DEFAULT, "4", 2), 1), (_DEFAULT, 0))
     plain = listed(subject=subject, is_plain=True, created_s=created_s)
-    assert bool(missed(plain, timeline.history)) == is_missed
+    assert bool(missed(plain, history)) == is_missed
 
 
 @pytest.mark.parametrize(
@@ -140,18 +140,30 @@ def test_a_new_worker_has_a_gap_only_if_it_receives_events_from_before_the_other
     subject, first_seq, reverted, is_missed
 ):
     """The events before a lasting change aren't a gap, even beside another collection's events."""
-    timeline, _ = _timeline((_DEFAULT, 20), (_TENANTS, 30), *[(_DEFAULT, 5)] * reverted)
+    history, _ = _publish((_DEFAULT, 20), (_TENANTS, 30), *[(_DEFAULT, 5)] * reverted)
     worker = listed(subject=subject, notes={"mnc.floor": "60"})
-    assert bool(missed(worker, timeline.history, first_seq=first_seq)) == is_missed
+    assert bool(missed(worker, history, first_seq=first_seq)) == is_missed
+
+
+@pytest.mark.parametrize(
+    ("floor_seq", "first_seq", "is_missed"), [(20, 99, True), (50, 1, True), (50, 51, False)]
+)
+def test_a_worker_with_partitions_misses_other_partitions_although_its_filters_match_some(
+    floor_seq, first_seq, is_missed
+):
+    """Events from before its creation only matter while the stream has them."""
+    history, _ = _publish(("8", 20), ("4", 30), ("8", 5))
+    notes = {"mnc.filter": "cs.users.{partition}", "mnc.count": "8", "mnc.floor": str(floor_seq)}
+    assert bool(missed(listed(notes=notes), history, first_seq=first_seq)) == is_missed
 
 
 def test_a_plain_consumer_misses_reverted_subjects_but_not_those_before_its_own():
     """A team may create the consumer for new subjects before the deploy."""
-    reverted, _ = _timeline((_DEFAULT, 1), (_TENANTS, 1), (_DEFAULT, 1))
-    assert missed(listed(subject="cs.users.>", is_plain=True, created_s=0), reverted.history)
-    lasting, _ = _timeline((_DEFAULT, 1), (_TENANTS, 1), (_TENANTS + ".{partition:4}", 1))
+    reverted, _ = _publish((_DEFAULT, 1), (_TENANTS, 1), (_DEFAULT, 1))
+    assert missed(listed(subject="cs.users.>", is_plain=True, created_s=0), reverted)
+    lasting, _ = _publish((_DEFAULT, 1), (_TENANTS, 1), (_TENANTS + ".{partition:4}", 1))
     prepared = listed(subject="cs.shop.users.>", is_plain=True, created_s=0)
-    assert not missed(prepared, lasting.history)
+    assert not missed(prepared, lasting)
 
 
 @pytest.mark.parametrize("seed", [0])
@@ -169,7 +181,7 @@ def test_a_marker_with_only_the_summaries_keeps_them_and_its_headers(seed):
     ]
     for _ in range(300):
         periods = [(rng.choice(choices), rng.choice([0, 1, 3])) for _ in range(rng.randint(2, 6))]
-        history = _timeline(*periods)[0].history
+        history = _publish(*periods)[0]
         written = json.loads(json.dumps(history.write()))
         field, earlier, present = (
             written["partitionHistory"],
@@ -240,9 +252,9 @@ def test_a_plain_consumer_misses_events_if_its_keys_move_away_from_its_team(
             it: listed(name=f"{name}-{it}", subject=f"cs.users.{it}", **facts) for it in numbers
         }
 
-    own, (timeline, _) = team("team1", numbers), _timeline(*((it, 1) for it in settings))
+    own, (history, _) = team("team1", numbers), _publish(*((it, 1) for it in settings))
     teams = Teams([*own.values(), *team("team2", range(8)).values()])
-    assert [number for number, it in own.items() if teams.misses(it, timeline)] == expected
+    assert [number for number, it in own.items() if teams.misses(it, history)] == expected
 
 
 @pytest.mark.parametrize(
@@ -261,5 +273,5 @@ def test_a_worker_is_warned_only_if_its_keys_can_overtake_each_other(
 ):
     own = {"mnc.filter": "cs.users.{partition}", "mnc.count": "8", "mnc.field": "key"}
     first = listed(window=window, notes=own | {"mnc.order": order})
-    timeline, _ = _timeline(("8:key", 1), (present, 1))
-    assert bool(order_warning(first, Layout(*timeline.present), timeline)) == is_lost
+    history, _ = _publish(("8:key", 1), (present, 1))
+    assert bool(order_warning(first, Layout(*history.present.partitioning), history)) == is_lost
