@@ -78,8 +78,10 @@ async def _add_progress_columns(
     # Without a replica identity, Postgres rejects every update once a publication has the table.
     actions = ", ".join(additions if has_identity else [*additions, "replica identity full"])
     if actions and may_alter:
-        await connection.execute(f"alter table {name} {actions}")
-    elif additions:
+        with suppress(psycopg.errors.LockNotAvailable):  # a report or a backup may take hours
+            await connection.execute(f"alter table {name} {actions}")
+            return
+    if additions:
         warn(
             "the progress table lacks columns for monitoring or for snapshots. Run this statement "
             f"{_AS_OWNER}: alter table {name} {actions}"

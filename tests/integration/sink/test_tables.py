@@ -618,6 +618,20 @@ def test_the_conversion_does_not_take_a_running_snapshot_for_a_complete_table(wr
     assert writer.query("select complete from users_progress") == [(True,)]
 
 
+def test_a_report_on_the_progress_table_does_not_delay_an_upgrade(writer, postgres):
+    """The sink works without a new column, and adds that column at its next start."""
+    ((database,),) = writer.query("select current_database()")
+    writer.query("alter table users_progress drop views_until")
+    writer.query(f"alter database {database} set lock_timeout = '50ms'")
+    with psycopg.connect(postgres.url(database=database)) as report:
+        report.execute("table users_progress")
+        writer.start()
+        writer.write(("a", {}))
+    assert (writer.documents, "add views_until" in writer.warnings[0]) == ({"a": {}}, True)
+    writer.start()
+    assert writer.query("select views_until from users_progress") == [(None,)]
+
+
 def test_a_converted_table_that_stops_before_its_first_write_is_still_complete(writer):
     writer.write("clear")
     writer.query(f"{_AS_JSON}; update users_progress set was_complete = null")
