@@ -26,7 +26,7 @@ from bench.processes import CpuMeter
 from bench.servers import fresh_servers
 
 _ROUNDS = 3
-_BACKENDS = "select 1 from pg_stat_activity where application_name = 'mnc-postgres'"
+_BACKENDS = "select pid from pg_stat_activity where application_name = 'mnc-postgres'"
 _SIZES = """
 select pg_total_relation_size('sink.orders'), sum(pg_total_relation_size(oid))::bigint
 from pg_class where relkind = 'r' and relname ~ '^mnc_(typed|pending)_'
@@ -45,9 +45,12 @@ def _order(number: int) -> dict[str, object]:
     }
 
 
-def _backends_cpu_s(postgres: Postgres) -> float:
-    """Return the CPU time of all sessions that have ended."""
-    wait_until(lambda: not postgres.query(_BACKENDS), timeout_s=60, what="the sessions to end")
+def _backends_cpu_s(postgres: Postgres, *ending: Path) -> float:
+    """Return the CPU time of all past sessions, once some folders in /proc are gone.
+
+    A session leaves pg_stat_activity before the server has collected its CPU time.
+    """
+    wait_until(lambda: not any(map(Path.exists, ending)), timeout_s=60, what="the sessions to end")
     folder = Path(postgres.query("show data_directory")[0][0])
     pid = (folder / "postmaster.pid").read_text().split()[0]
     fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
@@ -70,8 +73,9 @@ def _replicate(postgres: Postgres, env: dict[str, str], *, has_views: bool) -> t
                 while not _has_rows(db, done):
                     time.sleep(0.5)
                 sink_s = meter.spent_s()["sink"]
+                sessions = [Path(f"/proc/{pid}") for (pid,) in db.execute(_BACKENDS)]
                 sink.kill()
-                return sink_s, _backends_cpu_s(postgres) - before_s
+                return sink_s, _backends_cpu_s(postgres, *sessions) - before_s
         finally:
             sink.kill()
 
