@@ -17,7 +17,6 @@ _FROM_SECRET = {"valueFrom": {"secretKeyRef": {"name": "mnc", "key": "value"}}}
         ({"settings": {"SHUTDOWN_TIMEOUT_S": 30}}, "raise it to 35"),
         ({"settings": {"SHUTDOWN_TIMEOUT_S": "44.5"}}, "raise it to 50"),
         ({"fullnameOverride": "7shop"}, "no valid Service"),
-        ({"installSettings": {"NATS_STREAM_MAX_AGE": "30d"}}, "becomes NATS_NEW_STREAM_MAX_AGE"),
         ({"egress": []}, "egress is empty"),
         ({"egress": [{"port": 4222, "to": []}]}, "egress"),
         ({"readinessProbe": {"periodSecond": 1}}, "periodSecond"),

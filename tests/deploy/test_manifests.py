@@ -134,7 +134,7 @@ def test_kubernetes_accepts_every_value_of_the_chart_and_creates_all_pods():
 def test_an_upgrade_from_the_last_release_and_its_rollback_keep_the_workloads(
     reuses_values, tmp_path
 ):
-    """With a pinned image, only the readiness probe and the settings' checksum change."""
+    """With a pinned image, only the settings' checksum may change."""
     namespace = create_restricted_namespace(f"reuse-{reuses_values}".lower())
     values = _values_option(_OLD_VALUES, tmp_path)
     output_of("helm", "install", "shop", released_chart(), namespace, values)
@@ -142,34 +142,28 @@ def test_an_upgrade_from_the_last_release_and_its_rollback_keep_the_workloads(
     option = "--reset-then-reuse-values" if reuses_values else values
     output_of("helm", "upgrade", "shop", CHART, namespace, option)
     after = _specs(namespace)
-    assert after.keys() - before.keys() == {("NetworkPolicy", "shop-postgres-sink-metrics")}
     old, new = (specs["StatefulSet", "shop"]["template"] for specs in (before, after))
     new["metadata"]["annotations"] = old["metadata"]["annotations"]
-    new["spec"]["containers"][0]["readinessProbe"]["httpGet"]["path"] = "/readyz"
-    assert {name: after[name] for name in before} == before
+    assert after == before
     output_of("helm", "rollback", "shop", "1", namespace)
     assert _specs(namespace) == before
 
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("_kubernetes")
-def test_an_upgrade_that_relies_on_the_last_releases_defaults_fails_with_the_step_to_take():
-    namespace = create_restricted_namespace("old-defaults")
-    output_of("helm", "install", "shop", released_chart(), namespace)
+def test_an_upgrade_without_the_values_fails_instead_of_watching_nothing(tmp_path):
+    namespace = create_restricted_namespace("no-values")
+    output_of("helm", "install", "shop", CHART, namespace, _values_option(_OLD_VALUES, tmp_path))
     before = _specs(namespace)
-    for option, step in [
-        ("--reuse-values", "--reset-then-reuse-values instead of --reuse-values"),
-        ("--reset-then-reuse-values", "watches users,movies.* set settings.MONGO_WATCH_COLL"),
-    ]:
-        with pytest.raises(AssertionError, match=step):
-            output_of("helm", "upgrade", "shop", CHART, namespace, option)
+    with pytest.raises(AssertionError, match=r"watches orders.* set settings.MONGO_WATCH_COLL"):
+        output_of("helm", "upgrade", "shop", CHART, namespace, "--reset-values")
     assert _specs(namespace) == before
 
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("_kubernetes")
 def test_a_dependency_can_be_upgraded_from_the_last_release_and_rolled_back(tmp_path):
-    """Its pods have a further label, which the StatefulSet's selector and claims must not get."""
+    """The StatefulSet's selector and claims can't be changed."""
     namespace = create_restricted_namespace("dependency")
     old = application_chart(tmp_path / "old", dependency=released_chart())
     new = application_chart(tmp_path / "new")

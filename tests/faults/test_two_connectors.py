@@ -53,8 +53,8 @@ def test_globs_skip_the_checkpoints_of_another_connector(deploy):
     assert len(connector.log("lane.acquired")) == 1
 
 
-def test_a_second_connector_yields_to_the_last_release(deploy, start_own_nats):
-    """That release knows no pings, but answers one. It isn't disturbed by it, either."""
+def test_a_second_connector_stops_beside_the_last_release(deploy, start_own_nats):
+    """That release answers a ping, and isn't disturbed by it."""
     deployment = deploy(collections=("users",))
     first = deployment.start_ready(**released_version(LAST_RELEASE))
     other_nats = {"NATS_SERVER_URL": start_own_nats().url}

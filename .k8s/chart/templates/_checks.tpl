@@ -1,10 +1,5 @@
 {{/* Rejects the values that can't work, where the schema can't do that or can't name the remedy. */}}
 {{- define "mnc.check" -}}
-{{- /* `--reuse-values` brings these along with the other defaults of the installed chart. */}}
-{{- if or (hasKey .Values "installSettings") (hasKey .Values "defaultsVersion") }}
-  {{- fail "installSettings and defaultsVersion have been removed; move your own installSettings to settings, where NATS_STREAM_MAX_AGE becomes NATS_NEW_STREAM_MAX_AGE, and upgrade with --values or --reset-then-reuse-values instead of --reuse-values" }}
-{{- end }}
-
 {{- /* A Service's name is an RFC 1035 label, and a pod's revision label adds 11 characters. */}}
 {{- $name := include "mnc.fullname" . }}
 {{- if not (regexMatch "^[a-z]([-a-z0-9]{0,50}[a-z0-9])?$" $name) }}
