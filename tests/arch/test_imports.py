@@ -40,7 +40,8 @@ def test_declared_dependencies_match_the_imported_packages():
     distributions = packages_distributions()
     imported = {
         canonicalize_name(distributions.get(name, [name])[0])
-        for path in (_ROOT / "src").rglob("*.py")
+        for folder in ("src", "src/mnc/nats_login")  # rglob follows no symbolic link
+        for path in (_ROOT / folder).rglob("*.py")
         for name in _imports(path) - {"mnc", *_EXTRAS} - sys.stdlib_module_names
     }
     assert imported == declared
