@@ -12,7 +12,7 @@ from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
 _ROOT = Path(__file__).parents[2]
-_EXTRAS = {"opentelemetry", "urllib3", "rattler"}
+_EXTRAS = {"nkeys", "opentelemetry", "urllib3", "rattler"}
 
 
 def test_import_contracts_hold():
