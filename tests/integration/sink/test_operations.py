@@ -298,7 +298,7 @@ def test_a_nats_creds_file_may_have_a_bom_crlf_or_trailing_spaces(
     operator, path = Operator(), tmp_path / "user.creds"
     nats = start_own_nats(extra_config=operator.server_config())
     env = {"NATS_SERVER_URL": nats.url, "NATS_CREDS_FILE": str(path)}
-    for text, answer in (operator.creds(), "NATS has no stream"), ("SU" * 29, "its file lacks"):
+    for text, answer in (operator.creds(), "NATS has no stream"), ("SU" * 29, "has no section"):
         path.write_bytes(text.replace("\n", newline).encode(encoding))
         sink = start_process([*SINK, "*", "--verify"], CLIENT_PATH | env)
         assert (sink.exit_code(), answer in sink.said) == (1, True), sink.said
