@@ -45,7 +45,7 @@ def check(settings, server):
         granted = {it: sorted(_documented(it) - {*without}) for it in ("publish", "subscribe")}
         reload(server, _users(granted))
         own = {"NATS_SERVER_URL": login(server.url, "mnc"), "NATS_STREAM_NAME": "cs"}
-        checked = run_check(settings | own | more, "--json")
+        checked = run_check(settings | own | {"NATS_INBOX_PREFIX": "_INBOX_mnc"} | more, "--json")
         assert checked.stdout, checked.stderr
         said = {}
         for it in json.loads(checked.stdout)["findings"]:
