@@ -9,9 +9,10 @@ from tests.contract.fake_server import serving_fake
 from tests.contract.group_registers import FakeRegisterHarness, MongoRegisterHarness
 from tests.contract.sources import FakeSourceHarness, MongoHarness
 from tests.contract.stores import MongoStoreHarness
-from tests.contract.streams import FakeStreamHarness, JetStreamHarness, OwnedStream
+from tests.contract.streams import JetStreamHarness
 from tests.contract.transports import FakeTransportHarness, NatsTransportHarness
 from tests.fakes.checkpoint_collection import FakeCheckpointCollection
+from tests.support.owned_stream import OwnedStream
 from tests.support.selection import parameters_of
 from tests.support.servers import DENYING, OLD_SERVERS, login, set_parameter
 from tests.support.soak import NIGHTLY
@@ -195,9 +196,6 @@ def either(fake, real, *, server, on_fake_server=False):
 def nats_transports(nats_server, nursery, deadline):
     return NatsTransportHarness(nats_server.url, nursery)
 
-
-harness = either(FakeStreamHarness, "in_memory", server="nats", on_fake_server=True)
-"""The fake and the real stream. The fake stream hasn't been created yet."""
 
 changes = either(FakeSourceHarness, "mongo", server="mongodb")
 discovery = either(FakeDiscoveryHarness, "mongo_discovery", server="mongodb")

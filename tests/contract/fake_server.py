@@ -14,7 +14,7 @@ from tests.fakes.nats_server import MAX_PAYLOAD_BYTES, FakeNatsServer, read_mess
 on_fake_server_too = pytest.mark.parametrize(
     "nats_server", ["nats-server", "fake-server"], indirect=True
 )
-"""Repeats a test on the server of the simulation."""
+"""Repeats a test on the server of the stage tests."""
 
 _INFO = {
     "server_id": "fake",

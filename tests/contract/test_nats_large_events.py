@@ -6,7 +6,6 @@ from dataclasses import replace
 
 import pytest
 import trio
-from tests.contract.streams import OwnedStream
 from tests.fakes.values import token
 from tests.injection.faults import Cut, Throttle, Trap
 from tests.injection.proxy import Proxy, nats_url, threaded
@@ -14,6 +13,7 @@ from tests.support.credentials import Operator
 from tests.support.jetstream import change_stream, create_stream, publish_message
 from tests.support.leaf_node import LeafNode, leaf_port
 from tests.support.nats_cluster import NatsCluster
+from tests.support.owned_stream import OwnedStream
 from trio.to_thread import run_sync
 
 from mnc.config import NatsSecurity

@@ -8,10 +8,11 @@ import pytest
 import trio
 from tests.contract.batches import batch_of, mark_of, numbered, reached_at
 from tests.contract.fake_server import on_fake_server_too
-from tests.contract.streams import JetStreamHarness, OwnedStream
+from tests.contract.streams import JetStreamHarness
 from tests.injection.faults import Delay
 from tests.injection.proxy import nats_url, threaded
 from tests.support.jetstream import read_messages
+from tests.support.owned_stream import OwnedStream
 from tests.support.publishers import publisher_of
 from tests.support.servers import login, reload
 

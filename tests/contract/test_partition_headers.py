@@ -2,8 +2,8 @@
 
 import trio
 from tests.contract.batches import batch_of
-from tests.contract.streams import OwnedStream
 from tests.support.jetstream import read_messages
+from tests.support.owned_stream import OwnedStream
 
 from mnc.encode.subject import StreamSubjects, SubjectTemplate
 from mnc.nats.connection.session import NatsSession

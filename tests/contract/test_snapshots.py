@@ -14,7 +14,7 @@ _AWAY = CheckpointUnavailableError("away")
 async def _world(harness):
     """Return a `LaneWorld` whose collection already has 200 documents."""
     await harness.port.ensure()
-    world = LaneWorld(port=harness.port, name=harness.name)
+    world = LaneWorld(harness.port)
     world.source.insert("users", 200)
     return world
 

@@ -1,10 +1,11 @@
-"""Publishing relies on this behaviour of a stream, the fake and the real one."""
+"""Publishing relies on this behaviour of a stream, on nats-server and on the fake server."""
 
 from dataclasses import replace
 
 import pytest
 import trio
 from tests.contract.batches import batch_of, mark_of, marker_of, numbers_of
+from tests.contract.fake_server import on_fake_server_too
 from tests.fakes.tokens import high_water_mark
 from tests.fakes.values import token
 
@@ -24,11 +25,14 @@ _TYPE_BITS = b"\x82\xc0\x1e"
 _BROKER_MAX_PAYLOAD_BYTES = 1024 * 1024
 
 
+pytestmark = on_fake_server_too
+
+
 @pytest.fixture
-async def harness(harness):
-    """Provide the fake and the real stream in turn, already created."""
-    await harness.port.ensure()
-    return harness
+async def harness(in_memory):
+    """Provide a stream that the driver has set up."""
+    await in_memory.port.ensure()
+    return in_memory
 
 
 async def test_repeating_the_stream_setup_keeps_the_stored_messages(harness):

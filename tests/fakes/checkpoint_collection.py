@@ -177,9 +177,13 @@ class FakeCheckpointCollection:
         return command.result
 
     async def poll_until(self, condition, *, interval_s):
-        """Like a read without latency, which leaves the scripted faults to other commands."""
+        """Like a read without latency, which leaves the scripted faults to other commands.
+
+        To save CPU time, it skips the intervals in which no document changes.
+        """
+        began_at = trio.current_time()
         while True:
-            await trio.sleep(interval_s)
+            await trio.sleep(interval_s - (trio.current_time() - began_at) % interval_s)
             self._let_arrive()
             faults, examined, self.read_faults = self.read_faults, self.examined, Script()
             try:
@@ -187,6 +191,7 @@ class FakeCheckpointCollection:
                     return
             finally:
                 self.read_faults, self.examined = faults, examined
+            await self.changed.wait()
 
     ask_store = MongoConnection.ask_store
 

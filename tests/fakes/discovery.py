@@ -3,12 +3,15 @@
 import random
 from functools import partial
 
-from tests.fakes.stream import FakeReleasedMarkers, FakeStream
+from tests.fakes.nats import FakeNats
 from tests.fakes.values import DATABASE
 
 from mnc.config import CollectionSettings
+from mnc.encode.subject import StreamSubjects
 from mnc.model import Namespace
 from mnc.mongo.changes.change_stream import StartAt
+from mnc.nats.connection.stream_api import StreamApi
+from mnc.nats.markers.released_markers import ReleasedMarkers
 from mnc.service.arrivals import Arrivals
 from mnc.service.discovery import DatabaseDiscovery
 from mnc.service.retirement import Retirer
@@ -16,9 +19,10 @@ from mnc.telemetry.lane import DiscoveryTelemetry
 from mnc.telemetry.metrics import Metrics
 
 
-def discover(selection, known, *, oplog, store, stream=None, **parts):
+def discover(selection, known, *, oplog, store, nats=None, **parts):
     """Build the discovery of a database; `parts` override its default dependencies."""
-    markers = FakeReleasedMarkers(stream or FakeStream())
+    api = StreamApi((nats or FakeNats()).running_session(), stream="cs")
+    markers = ReleasedMarkers(api, StreamSubjects("cs"))
     source = FakeDiscoverySource(oplog, selection.wants)
     settings_of = parts.get("settings_of", lambda _: CollectionSettings())
     usual = {

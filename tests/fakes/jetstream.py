@@ -1,8 +1,8 @@
 """JetStream in memory: the streams, headers and API requests that `mnc serve` relies on.
 
-Unlike `FakeStream`, which replaces the NATS driver, this replaces the server below the driver. So
-fences, chains, atomic batches, rollups and renewals are those that the real driver sends. The
-contract tests that are marked `on_fake_server_too` compare it with nats-server.
+This replaces the server below the real NATS driver, so fences, chains, atomic batches, rollups and
+renewals are those that the driver sends. The contract tests that are marked `on_fake_server_too`
+compare it with nats-server.
 
 It has no consumers, sources, accounts or replicas. An unknown request raises NotImplementedError.
 """
@@ -10,10 +10,12 @@ It has no consumers, sources, accounts or replicas. An unknown request raises No
 import base64
 import json
 import math
+from bisect import bisect_left
 from collections import Counter
 from collections.abc import Mapping
 from datetime import UTC, datetime
 from functools import lru_cache
+from operator import attrgetter
 from typing import NamedTuple
 
 VERSION = "2.15.1"
@@ -30,7 +32,7 @@ _DEFAULTS = {
     **dict.fromkeys(("max_msgs", "max_bytes", "max_msgs_per_subject", "max_msg_size"), -1),
 }
 
-_FENCE = "Nats-Expected-Last-Subject-Sequence"
+FENCE = "Nats-Expected-Last-Subject-Sequence"
 
 
 class Message(NamedTuple):
@@ -63,9 +65,20 @@ def matches(pattern, subject):
     )
 
 
+def _matching(pattern, messages):
+    """Yield the messages that match a filter. The test of the prefix only saves time."""
+    prefix = pattern.partition("*")[0].removesuffix(">")
+    return (it for it in messages if it.subject.startswith(prefix) and matches(pattern, it.subject))
+
+
+def api_error(code, description, status=400):
+    """Return JetStream's answer for an error."""
+    return {"error": {"code": status, "err_code": code, "description": description}}
+
+
 class _ApiError(Exception):
-    def __init__(self, code, description, status=400):
-        self.answer = {"error": {"code": status, "err_code": code, "description": description}}
+    def __init__(self, *error):
+        self.answer = api_error(*error)
 
 
 class FakeJetStream:
@@ -74,8 +87,15 @@ class FakeJetStream:
     def __init__(self, clock, *, is_cluster=False):
         """`clock` returns the Unix time. A cluster only differs in how it describes a stream."""
         self.streams = {}
-        self._clock = clock
-        self._is_cluster = is_cluster
+        self.is_cluster = is_cluster
+        self.max_duplicate_window_s = math.inf
+        self.on_store = lambda _stream, _message: None
+        """Gets the name of a stream, and each message that it stores."""
+        self.clock = clock
+
+    def create(self, config):
+        """Return the stream with the name in `config`, which is created unless it exists."""
+        return self.streams.setdefault(config["name"], Stream(config, self))
 
     def listens_to(self, subject):
         return subject.startswith("$JS.API.") or self._stream_for(subject) is not None
@@ -106,11 +126,11 @@ class FakeJetStream:
             case ["CONSUMER", "LIST", _]:
                 return {"total": 0, "limit": 256}  # this fake has no consumers
             case ["STREAM", "CREATE", name]:
-                if body.get("num_replicas", 1) > 1 and not self._is_cluster:
+                if body.get("num_replicas", 1) > 1 and not self.is_cluster:
                     raise _ApiError(10074, "replicas > 1 not supported in non-clustered mode", 500)
                 if {*map(self._stream_for, body["subjects"])} - {None, self.streams.get(name)}:
                     raise _ApiError(10065, "subjects overlap with an existing stream")
-                return self._info(self.streams.setdefault(name, Stream(body, self._clock)))
+                return self._info(self.create(body))
             case ["STREAM", *verb, name]:
                 if name not in self.streams:
                     raise _ApiError(10059, "stream not found", 404)
@@ -148,11 +168,11 @@ class FakeJetStream:
             "consumer_count": 0,
         }
         info = {"config": stream.config, "state": state}
-        info |= {"created": _time(stream.created_at_s), "ts": _time(self._clock())}
+        info |= {"created": _time(stream.created_at_s), "ts": _time(self.clock())}
         if subjects_filter:
-            counts = Counter(it.subject for it in messages if matches(subjects_filter, it.subject))
+            counts = Counter(it.subject for it in _matching(subjects_filter, messages))
             info["total"], state["subjects"] = len(counts), dict(sorted(counts.items())[offset:])
-        if self._is_cluster:
+        if self.is_cluster:
             info["cluster"] = {"name": "fake", "leader": "fake"}
         return info
 
@@ -160,12 +180,18 @@ class FakeJetStream:
 class Stream:
     """One stream, whose limits reject new messages."""
 
-    def __init__(self, config, clock):
-        self.created_at_s = clock()
+    def __init__(self, config, jetstream):
+        self.created_at_s = jetstream.clock()
+        self.last_seq = 0
         self.history = []
         """Every message that was stored and not lost, even if it has been removed since."""
-        self._clock = clock
+        self._jetstream = jetstream
+        self._clock = jetstream.clock
         self._messages = []
+        self._purged = {}
+        """For each subject filter that was purged, the last sequence number at that time."""
+        self._synced_seq = 0
+        """The last message before a purge or a restore, neither of which is ever lost."""
         self._ids = {}
         """The last message with each `Nats-Msg-Id`."""
         self._batches = {}
@@ -178,8 +204,16 @@ class Stream:
         self._next_expiry_s = 0
 
     @property
-    def last_seq(self):
-        return len(self.history)
+    def unpurged(self):
+        """The `history` without the messages that were purged."""
+        return [
+            message
+            for message in self.history
+            if not any(
+                message.stream_seq <= seq and matches(subject, message.subject)
+                for subject, seq in self._purged.items()
+            )
+        ]
 
     @property
     def messages(self):
@@ -190,17 +224,17 @@ class Stream:
         return self._messages
 
     def last(self, subject):
-        return next((it for it in reversed(self.messages) if matches(subject, it.subject)), None)
+        return next(_matching(subject, reversed(self.messages)), None)
 
     def find(self, *, last_by_subj=None, next_by_subj=None, seq=0):
         """Return the message for a body of STREAM.MSG.GET."""
-        later = (it for it in self.messages if it.stream_seq >= seq)
+        later = self.messages[bisect_left(self.messages, seq, key=attrgetter("stream_seq")) :]
         if last_by_subj:
             found = self.last(last_by_subj)
         elif next_by_subj:
-            found = next((it for it in later if matches(next_by_subj, it.subject)), None)
+            found = next(_matching(next_by_subj, later), None)
         else:
-            found = next((it for it in later if it.stream_seq == seq), None)
+            found = next((it for it in later[:1] if it.stream_seq == seq), None)
         if found is None:
             raise _ApiError(10037, "no message found", 404)
         return found
@@ -208,13 +242,24 @@ class Stream:
     def purge(self, subject):
         before = self.messages
         self._messages = [it for it in before if not matches(subject, it.subject)]
+        self._purged[subject] = self._synced_seq = self.last_seq
         return len(before) - len(self._messages)
 
     def lose_after(self, stream_seq):
         """Go back to the time when this was the last message, as after a power failure."""
-        kept, self.history, self._messages, self._ids = self.history[:stream_seq], [], [], {}
-        for message in kept:
+        stream_seq = max(stream_seq, self._synced_seq)
+        self._replace([it for it in self.unpurged if it.stream_seq <= stream_seq], stream_seq)
+
+    def restore(self, messages, last_seq):
+        """Replace the stream's contents with those of a backup."""
+        self._replace(messages, last_seq)
+        self._synced_seq = last_seq
+
+    def _replace(self, messages, last_seq):
+        self.history, self._messages, self._ids, self._purged = [], [], {}, {}
+        for message in messages:
             self._append(message)
+        self.last_seq = last_seq
 
     def publish(self, message):
         """Return the acknowledgement, or None within an atomic batch."""
@@ -243,7 +288,9 @@ class Stream:
 
     def _original_of(self, message):
         found = self._ids.get(message.headers.get("Nats-Msg-Id"))
-        window_s = self.config["duplicate_window"] / _NS
+        window_s = min(
+            self.config["duplicate_window"] / _NS, self._jetstream.max_duplicate_window_s
+        )
         return found if found and self._clock() - found.stored_at_s < window_s else None
 
     def _store(self, messages):
@@ -253,14 +300,17 @@ class Stream:
         if 0 < self.config["max_msgs"] < len(self.messages) + len(messages):
             raise _ApiError(10077, "maximum messages exceeded", 503)
         for message in messages:
-            self._append(message._replace(stream_seq=self.last_seq + 1, stored_at_s=self._clock()))
+            self.last_seq += 1
+            stored = message._replace(stream_seq=self.last_seq, stored_at_s=self._clock())
+            self._append(stored)
+            self._jetstream.on_store(self.config["name"], stored)
         return {"stream": self.config["name"], "seq": self.last_seq}
 
     def _check(self, message):
         headers, config = message.headers, self.config
-        if _FENCE in headers:
-            last = self.last(headers.get(f"{_FENCE}-Subject", message.subject))
-            if int(headers[_FENCE]) != (seq := last.stream_seq if last else 0):
+        if FENCE in headers:
+            last = self.last(headers.get(f"{FENCE}-Subject", message.subject))
+            if int(headers[FENCE]) != (seq := last.stream_seq if last else 0):
                 raise _ApiError(10071, f"wrong last sequence: {seq}")
         last_id = self.history[-1].headers.get("Nats-Msg-Id") if self.history else None
         if headers.get("Nats-Expected-Last-Msg-Id", last_id) != last_id:
@@ -297,5 +347,6 @@ def _described(message):
     }
 
 
+@lru_cache(1000)
 def _time(unix_s):
     return datetime.fromtimestamp(unix_s, UTC).isoformat()

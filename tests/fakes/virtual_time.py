@@ -3,11 +3,14 @@
 import random
 from functools import wraps
 from itertools import count
+from types import SimpleNamespace
 from unittest.mock import patch
 
 import trio
 from trio._core import _run  # to seed it: there is no public way
 from trio.testing import MockClock
+
+from mnc.nats.read import oldest_event
 
 BEGIN_S = 1_700_000_000
 """The Unix time at which virtual time begins."""
@@ -48,6 +51,8 @@ def run_in_virtual_time(function, *args, **kwargs):
         in_order,
         patch.object(random.Random, "seed", seed_repeatably),
         patch.object(trio.to_thread, "run_sync", _run_inline),
+        # This module compares the process's clock with the times in resume tokens.
+        patch.object(oldest_event, "time", SimpleNamespace(time=unix_time)),
     ):
         return trio.run(bounded, clock=MockClock(autojump_threshold=0))
 

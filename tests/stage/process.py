@@ -10,10 +10,11 @@ import trio
 from tests.fakes.checkpoint_collection import FakeCheckpointCollection
 from tests.fakes.faults import one_millisecond
 from tests.fakes.lane_settings import FakeLaneSettings
+from tests.fakes.nats import ACK_TIMEOUT_S, FakeNats
 from tests.fakes.source import FakeSource
-from tests.fakes.stream import FakeStream, FakeWriter
 from tests.fakes.values import ns, saved
 from tests.stage.single_instance import SingleInstance, watching
+from trio_util import run_and_cancelling
 
 from mnc.capture.byte_budget import ByteBudget
 from mnc.lane.build import LaneBuilder
@@ -26,25 +27,25 @@ _STREAM = "cs"
 OWN_STREAM = "payments"
 """A second stream, for tests that publish some collections separately."""
 
-_SETTINGS = watching("nothing_*", mongo_snapshot_documents_per_s=0)
+_SETTINGS = watching(
+    "nothing_*", mongo_snapshot_documents_per_s=0, nats_ack_timeout_s=ACK_TIMEOUT_S
+)
 
 
 class World:
     """What outlives a process: the database, the stream and the checkpoints."""
 
-    def __init__(self, *, source=None, latency=one_millisecond, duplicate_window_s=120.0):
+    def __init__(self, *, source=None, latency=one_millisecond, **nats):
+        """`nats` has further arguments of `FakeNats`."""
         self.source = source or FakeSource(latency=latency)
-        self.stream = FakeStream(latency=latency, duplicate_window_s=duplicate_window_s)
+        self.nats = FakeNats(latency=latency, **nats)
+        self.stream = self.nats.stream
         self.checkpoints = FakeCheckpointCollection(self.source, latency=latency)
         self.store = self.checkpoints.store(_STREAM)
         self.next_number = count(1).__next__
         """Returns the number of the next request."""
         self._forgotten_until = {}
         """By collection, how many checkpoints had been written when it lost all its positions."""
-
-    @property
-    def streams(self):
-        return dict.fromkeys((_STREAM, OWN_STREAM), self.stream)
 
     @property
     def open_streams(self):
@@ -143,21 +144,34 @@ class RecordingBuilder(LaneBuilder):
 
 
 class _NamedStream:
-    """The world's stream under one of its names."""
+    """A driver for the world's stream, under one of the names that the lanes' settings give it."""
 
-    def __init__(self, stream, name, broken):
-        self._stream, self._name, self._broken = stream, name, broken
+    def __init__(self, stream, name, broken, process):
+        self._stream, self._name, self._broken, self._process = stream, name, broken, process
+
+    def open(self, collection):
+        return _DelayedWriter(self._stream.open(collection), self._process)
 
     async def prepare(self, failures):
         if self._name in self._broken:
             raise self._broken[self._name]
         await self._stream.prepare(failures)
 
-    def open(self, collection):
-        return FakeWriter(self, collection)
-
     def __getattr__(self, name):
         return getattr(self._stream, name)
+
+
+class _DelayedWriter:
+    def __init__(self, writer, process):
+        self._writer, self._process = writer, process
+
+    async def publish(self, batch):
+        if self._process.before_publish is not None:
+            await self._process.before_publish(batch)
+        return await self._writer.publish(batch)
+
+    def __getattr__(self, name):
+        return getattr(self._writer, name)
 
 
 class Process(SingleInstance):
@@ -171,7 +185,7 @@ class Process(SingleInstance):
     ):
         """Without `settings`, use `FakeLaneSettings` with the arguments `effects`."""
         rng, broken = random.Random(seed), {}
-        streams = {name: _NamedStream(it, name, broken) for name, it in world.streams.items()}
+        streams = {}
         replaced = {
             "streams": streams,
             "settings": settings or FakeLaneSettings(stream=_STREAM, **effects),
@@ -183,11 +197,16 @@ class Process(SingleInstance):
             super().__init__(
                 _SETTINGS,
                 checkpoints=world.checkpoints,
-                streams=streams,
+                nats=world.nats,
                 source=world.source,
                 store=world.store,
             )
+        self.driver = self.drivers.nats.streams[_STREAM]
+        for name in (_STREAM, OWN_STREAM):
+            streams[name] = _NamedStream(self.driver, name, broken, self)
         self._world = world
+        self.before_publish = None
+        """An async function that is awaited with each batch, before the driver gets the batch."""
         self.relinquished = []
         """Each collection that was relinquished, with its epoch."""
         self.supervisor.relinquished = lambda it, epoch: self.relinquished.append(
@@ -227,7 +246,8 @@ class Process(SingleInstance):
         return not any(lane.problem() for lane in self.lanes.values())
 
     async def run(self):
-        await self.supervisor.run()
+        async with run_and_cancelling(self.session.run):
+            await self.supervisor.run()
 
     async def snapshot(self, collection, **options):
         await self.ask(collection, snapshot=SnapshotRequest(self._world.next_number(), **options))

@@ -1,6 +1,8 @@
-"""The real service without Raft, on `FakeStream`s, whose faults a test can script call by call.
+"""The real service without Raft, on fake servers whose faults a test can script call by call.
 
-`tests/stage/simulation` runs the service with Raft and with the real NATS driver instead.
+Two background tasks are left out, because they would take a third of the tests' CPU time: the
+renewal of markers, which polls every second, and the measurement of the event loop's stalls.
+`tests/stage/simulation` runs the service with these tasks, and with Raft.
 """
 
 from contextlib import asynccontextmanager
@@ -17,6 +19,7 @@ from mnc.config import Settings
 from mnc.service import build
 from mnc.service.drivers import Drivers
 from mnc.service.ownership import Ownership
+from mnc.telemetry.event_loop_stalls import EventLoopStallWatch
 
 
 def watching(*entries, home=DATABASE, **others):
@@ -31,7 +34,7 @@ def watching(*entries, home=DATABASE, **others):
 class SingleInstance:
     """One run of `mnc serve`. Cancelling `run` is a crash."""
 
-    def __init__(self, settings, *, checkpoints, streams, source=None, store=None, epoch=0):
+    def __init__(self, settings, *, checkpoints, nats, source=None, store=None, epoch=0):
         """`source` and `store` replace the drivers for the MongoDB of `checkpoints`.
 
         With an `epoch`, it acts like a cluster's leader that owns all collections, and never learns
@@ -39,12 +42,17 @@ class SingleInstance:
         """
         connection = FakeMongoConnection(checkpoints)
         mongo = fake_mongo_drivers(settings, connection, source or checkpoints.source)
-        drivers = Drivers(
+        self.session = nats.session()
+        self.drivers = Drivers(
             mongo=replace(mongo, store=store or mongo.store),
-            nats=fake_nats_drivers({name: streams[name] for name in settings.streams}),
+            nats=fake_nats_drivers(settings, self.session),
         )
-        with patch.object(build, "Ownership", partial(_OwnershipIn, epoch)):
-            self.service = build.build_service(settings, drivers, http_port=0)
+        with (
+            patch.object(build, "Ownership", partial(_OwnershipIn, epoch)),
+            patch.object(build, "keep_renewing_markers", _idle),
+            patch.object(EventLoopStallWatch, "run", _idle),
+        ):
+            self.service = build.build_service(settings, self.drivers, http_port=0)
         self.supervisor = self.service.supervisor
         self.builder = self.supervisor.builder
         self.metrics = self.builder.metrics
@@ -69,6 +77,10 @@ class SingleInstance:
             nursery.start_soon(self.run)
             yield self
             self.stop()
+
+
+async def _idle(_):
+    await trio.sleep_forever()
 
 
 class _OwnershipIn(Ownership):

@@ -25,7 +25,8 @@
 | `sinks` | `mnc-postgres` as a process |
 | `consumers` | the clients and examples, installed as a user does |
 | `manual` | the manual's blocks of code |
-| `publishers` | publishers for a real or a fake stream |
+| `publishers` | publishers for a stream on a real or a fake server |
+| `owned_stream` | the NATS driver, for tests that publish without a lane |
 
 | Workloads | |
 | --- | --- |

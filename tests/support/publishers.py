@@ -1,11 +1,11 @@
-"""Publishers for any stream, and a fake stream with faults."""
+"""Publishers for any stream, and a driver on a fake server with faults."""
 
 import random
 
 from tests.fakes.faults import Script
+from tests.fakes.nats import FakeNats
 from tests.fakes.observer import RecordingObserver
 from tests.fakes.payloads import STOPPING
-from tests.fakes.stream import FakeStream
 from tests.fakes.values import checkpoint, marked
 
 from mnc.lane.publisher import Publisher
@@ -32,9 +32,10 @@ def publisher_of(stream, *, collection="users", reached=None, epoch=0, **others)
     )
 
 
-async def stream_with(*faults, **options):
-    """Make a stream whose first publish calls fail with these faults."""
-    stream = FakeStream(**options)
-    await stream.ensure()
-    stream.publish_faults = Script(*faults)
-    return stream
+async def nats_with(*faults, **options):
+    """Return a `FakeNats` whose first batches have these faults, and the driver of its stream."""
+    nats = FakeNats(**options)
+    nats.publish_faults = Script(*faults)
+    driver = nats.driver()
+    await driver.ensure()
+    return nats, driver

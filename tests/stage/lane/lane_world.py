@@ -6,16 +6,14 @@ from tests.fakes.checkpoint_collection import FakeCheckpointCollection
 from tests.fakes.documents import FakeDocuments
 from tests.fakes.faults import Script
 from tests.fakes.lane_settings import FakeLaneSettings
+from tests.fakes.nats import FakeNats
 from tests.fakes.observer import RecordingObserver
 from tests.fakes.source import FakeSource
-from tests.fakes.stream import FakeStream
-from tests.fakes.stream_view import StreamView
 from tests.fakes.values import NAMESPACE, checkpoint, events, marked
 
 from mnc.capture.byte_budget import ByteBudget
 from mnc.config import NO_PIPELINE
 from mnc.config.change_streams import CaptureOptions
-from mnc.encode.subject import StreamSubjects, SubjectTemplate
 from mnc.errors import PositionLostError
 from mnc.lane.acquire import Acquisition
 from mnc.lane.build import LaneBuilder
@@ -32,14 +30,12 @@ _ZERO = marked(checkpoint(0, stream_seq=0))
 class LaneWorld:
     """The fakes around one lane."""
 
-    def __init__(self, *, port=None, name="cs"):
-        """`port` replaces the fake stream, and `name` is the stream's name."""
+    def __init__(self, driver, *, nats=None):
+        """`driver` is the stream's, and `nats` is the `FakeNats` below it, if there is one."""
         self.source = FakeSource()
         self.documents = FakeDocuments(self.source)
-        self.stream = FakeStream()
-        self.streams = {name: self.stream}
-        self._port = port or self.stream
-        self._name = name
+        self.driver, self.nats = driver, nats
+        self.stream = nats and nats.stream
         self.checkpoints = FakeCheckpointCollection(self.source)
         self.store = self.checkpoints.store()
         self.budget = ByteBudget(10**9)
@@ -56,8 +52,8 @@ class LaneWorld:
                 **policy,
             ),
             source=self.source,
-            stream=self._port,
-            writer=self._port.open(collection),
+            stream=self.driver,
+            writer=self.driver.open(collection),
             store=self.store,
             metrics=Metrics(),
             observer=self.observer,
@@ -68,7 +64,7 @@ class LaneWorld:
     async def publish(self, *numbers, fence):
         """Publish events as a previous or competing writer."""
         batch = events(numbers[0], numbers[-1])
-        return await self.stream.publish(
+        return await self.nats.publish(
             Batch(
                 events=batch,
                 collection="users",
@@ -86,10 +82,12 @@ class LaneWorld:
         return LaneBuilder(
             source=lambda _: self.source,
             documents=self.documents,
-            streams={self._name: self._port},
+            streams={self.driver.name: self.driver},
             store=self.store,
             metrics=Metrics(),
-            settings=FakeLaneSettings(stream=self._name, options=CaptureOptions(pipeline=pipeline)),
+            settings=FakeLaneSettings(
+                stream=self.driver.name, options=CaptureOptions(pipeline=pipeline)
+            ),
             budget=self.budget,
             checkpoint_interval_s=INTERVAL_S,
             documents_per_s=documents_per_s,
@@ -108,15 +106,10 @@ class LaneWorld:
         await lane.run()
 
 
-async def make_world(*, write_faults=(), home=None):
-    """Return a world whose stream already exists.
-
-    With the database `home`, the real driver finds the markers, also under other names.
-    """
-    world = LaneWorld()
-    if home is not None:
-        template = SubjectTemplate(home=home)
-        world._port = StreamView(world.stream, StreamSubjects("cs", template_of=lambda _: template))
-    await world.stream.ensure()
+async def make_world(*, write_faults=(), **options):
+    """Return a world whose stream already exists. `options` are those of `FakeNats`."""
+    nats = FakeNats(**options)
+    world = LaneWorld(nats.driver(), nats=nats)
+    await world.driver.ensure()
     world.checkpoints.write_faults = Script(*write_faults)
     return world

@@ -4,7 +4,7 @@ import pytest
 import trio
 from tests.fakes.checkpoint_collection import Unacknowledged
 from tests.fakes.faults import Script
-from tests.fakes.stream import LOST_ACK
+from tests.fakes.nats_session import LOST_ACK, NO_LEADER, WRONG_FENCE
 from tests.fakes.values import NAMESPACE, checkpoint, events
 from tests.fakes.virtual_time import virtual_time
 from tests.stage.lane.lane_world import make_world
@@ -197,12 +197,11 @@ async def test_a_new_owner_retries_its_takeover_while_the_old_owner_is_still_pub
     """
     world = await make_world()
     seq = await world.publish(1, 2, fence=0)
-    moved = FenceLostError("wrong last sequence")
-    world.stream.mark_faults = Script(*[moved] * 10)
+    world.nats.mark_faults = Script(*[WRONG_FENCE] * 10)
     acquired = await world.acquire(epoch=3)
     assert acquired.position.epoch == 3
     assert acquired.stream_seq > seq
-    world.stream.mark_faults = Script(*[moved] * 100)
+    world.nats.mark_faults = Script(*[WRONG_FENCE] * 100)
     with pytest.raises(FenceLostError):
         await world.acquire(epoch=4)
 
@@ -226,8 +225,10 @@ async def test_a_lane_does_not_start_if_its_position_cannot_be_read(failure):
             world.checkpoints.read_faults = Script(failure)
         case SourceUnavailableError():
             world.source.open_faults = Script(failure)
-        case NatsUnavailableError() | StreamMissingError():
-            world.stream.read_faults = Script(failure)
+        case NatsUnavailableError():
+            world.nats.read_faults = Script(NO_LEADER)
+        case StreamMissingError():
+            world.stream.delete()
         case _:
             raise AssertionError
     with pytest.raises(type(failure)):
@@ -329,7 +330,7 @@ async def test_skipping_lost_oplog_history_is_reported_even_if_the_marker_write_
     and no gap to report.
     """
     world, lost = await _forgotten()
-    world.stream.mark_faults = Script(LOST_ACK)
+    world.nats.mark_faults = Script(LOST_ACK)
     with pytest.raises(OutcomeUnknownError):
         await world.acquire(lost_history="now")
     found = world.stream.marker("users")
@@ -348,7 +349,7 @@ async def test_no_changes_are_skipped_if_another_writer_has_replaced_an_expired_
     world, lost = await _forgotten()
     moved = Position(token=await world.source.current_token())
     world.source.write("users")
-    await world.stream.publish(
+    await world.nats.publish(
         Batch(
             events=(),
             collection="users",

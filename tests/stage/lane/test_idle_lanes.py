@@ -84,20 +84,20 @@ async def test_idle_collections_resume_from_their_shared_position_after_a_crash(
 
 
 @virtual_time
-async def test_advancing_idle_checkpoints_does_not_skip_an_unacknowledged_event(monkeypatch):
+async def test_advancing_idle_checkpoints_does_not_skip_an_unacknowledged_event():
     """A collection whose event awaits an acknowledgement from NATS must not be treated as idle.
 
     The checkpoints of idle collections advance periodically, which would skip that event. Here
     publishing hangs for half of the collections, and no event is missing after a crash.
     """
     world = World()
-    async with run_and_cancelling(Process(world, *_NAMES).run):
+    process = Process(world, *_NAMES)
+    async with run_and_cancelling(process.run):
         await trio.sleep(5)
         recent = await _pass_rounds(world, 3)
-        monkeypatch.setattr(world.stream, "publish", _never_acknowledged)
+        process.before_publish = _never_acknowledged
         world.write(*_NAMES[::2])
         await _pass_rounds(world, 3)
-    monkeypatch.undo()
     await _assert_continues_exactly(world, oplog_from=recent)
 
 
@@ -139,10 +139,10 @@ async def test_advancing_idle_checkpoints_does_not_skip_events_that_the_stream_l
     async with run_and_cancelling(Process(world, *_NAMES).run):
         await trio.sleep(5)
         recent = await _pass_rounds(world, 2)
-        backup = await world.stream.last_seq()
+        backup = world.stream.last_seq
         world.write(*_NAMES)
         await trio.sleep_until(3 * ROUND_S + 1)
-    world.stream.forget(after=backup)
+    world.stream.lose_after(backup)
     await _assert_continues_exactly(world, oplog_from=recent)
 
 
@@ -226,12 +226,12 @@ async def test_idle_lanes_republish_lost_events_soon_after_a_nats_interruption()
     Otherwise a lane would notice lost messages only at its next event, which may be months away.
     """
     world = World(duplicate_window_s=0)
-    async with Process(world, *_NAMES):
+    async with Process(world, *_NAMES) as process:
         await trio.sleep(5)
-        backup = await world.stream.last_seq()
+        backup = world.stream.last_seq
         world.write(*_NAMES)
         await _pass_rounds(world, 2)
-        world.stream.forget(after=backup)
-        world.stream.suspect_data_loss()
+        world.stream.lose_after(backup)
+        process.driver.suspect_data_loss()
         await trio.sleep(15)
         assert world.is_exact(*_NAMES)

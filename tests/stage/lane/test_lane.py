@@ -8,8 +8,8 @@ import pytest
 import trio
 from tests.fakes.checkpoint_collection import FakeCheckpointCollection
 from tests.fakes.faults import Script
+from tests.fakes.nats_session import LOST_ACK, STREAM_FULL, Rejected
 from tests.fakes.observer import RecordingObserver
-from tests.fakes.stream import LOST_ACK
 from tests.fakes.values import NAMESPACE, checkpoint, events, idle, marked, token
 from tests.fakes.virtual_time import virtual_time
 from tests.stage.lane.lane_world import INTERVAL_S, make_world
@@ -20,7 +20,6 @@ from mnc.errors import (
     CheckpointError,
     CheckpointUnavailableError,
     FenceLostError,
-    NatsRefusedError,
     SourceUnavailableError,
     StreamFullError,
 )
@@ -72,14 +71,14 @@ async def test_events_count_against_the_byte_budget_until_they_are_acknowledged(
     """During a NATS outage, the pending batch still counts against the memory limit for events."""
     world = await make_world()
     lane = world.lane()
-    world.stream.disconnect()
+    world.nats.disconnect()
     async with trio.open_nursery() as nursery:
         nursery.start_soon(lane.run)
         await lane.route.deliver(events(1, 3))
         await trio.sleep(60)
         assert world.budget.used_bytes == sum(it.size_bytes for it in events(1, 3))
         assert world.checkpoints.saved() == {NAMESPACE: checkpoint(0, stream_seq=0)}
-        world.stream.connect()
+        world.nats.connect()
         await trio.sleep(1)
         assert world.budget.used_bytes == 0
         lane.route.end()
@@ -89,7 +88,7 @@ async def test_events_count_against_the_byte_budget_until_they_are_acknowledged(
 async def test_events_that_arrive_during_a_publish_form_the_next_batch():
     """Nine events arrive one by one while the first is in flight, and are then sent together."""
     world = await make_world()
-    world.stream.publish_faults = Script(LOST_ACK)  # which takes a second
+    world.nats.publish_faults = Script(LOST_ACK)  # which takes a second
     lane = world.lane()
     async with trio.open_nursery() as nursery:
         nursery.start_soon(lane.run)
@@ -98,7 +97,7 @@ async def test_events_that_arrive_during_a_publish_form_the_next_batch():
             await trio.sleep(0.05)
         await trio.sleep(5)
         lane.route.end()
-    assert [len(batch.events) for batch in world.stream.batches] == [1, 9]
+    assert [batch.size for batch in world.nats.batches] == [1, 9]
 
 
 @virtual_time
@@ -107,7 +106,7 @@ async def test_a_failing_lane_checkpoints_the_events_it_has_already_published():
     world = await make_world()
     lane = world.lane()
     await lane.route.deliver(events(1, 1000))
-    world.stream.publish_faults = Script(None, StreamFullError("full"))
+    world.nats.publish_faults = Script(None, STREAM_FULL)
     with pytest.raises(StreamFullError):
         await lane.run()
     assert len(world.stream.events) == 999
@@ -164,13 +163,13 @@ async def test_the_checkpoint_does_not_advance_past_an_unpublished_event():
     """In a NATS outage, the change stream moves on, but the checkpoint stays before the event."""
     world = await make_world()
     lane = world.lane()
-    world.stream.disconnect()
+    world.nats.disconnect()
     async with run_and_cancelling(_run_with_rounds, lane):
         await lane.route.deliver(events(1, 1))
         _advance(lane.route, token(9))
         await trio.sleep(10 * _IDLE_PROGRESS_S)
         assert world.checkpoints.saved() == {NAMESPACE: checkpoint(0, stream_seq=0)}
-        world.stream.connect()
+        world.nats.connect()
         await trio.sleep(2 * _IDLE_PROGRESS_S)
         marker = world.stream.marker("users")
         assert world.checkpoints.saved() == {NAMESPACE: idle(1, 9, stream_seq=marker.stream_seq)}
@@ -193,14 +192,14 @@ async def test_an_idle_lane_checks_its_marker_once_after_a_nats_reconnect(has_fo
 
     async with run_and_cancelling(run):
         await trio.sleep(2 * _IDLE_PROGRESS_S)
-        world.stream.disconnect()
+        world.nats.disconnect()
         if has_forgotten:
-            world.stream.forget(after=0)
+            world.stream.lose_after(0)
         await trio.sleep(2 * _IDLE_PROGRESS_S)
-        world.stream.connect()
+        world.nats.connect()
         await trio.sleep(_IDLE_PROGRESS_S + 1)
         assert bool(errors) == has_forgotten
-        world.stream.read_faults = Script(*[NatsRefusedError("asked again")] * 9)
+        world.nats.read_faults = Script(*[Rejected(10999, "asked again")] * 9)
         await trio.sleep(3 * _IDLE_PROGRESS_S)
         assert lane.route.is_open != has_forgotten
 
@@ -392,7 +391,7 @@ async def test_the_checkpoint_does_not_skip_an_event_that_arrives_during_a_marke
 
     async def check_while_an_event_arrives(publisher):
         await check(publisher)
-        world.stream.disconnect()
+        world.nats.disconnect()
         await lane.route.deliver(events(1, 1))
         _advance(lane.route, token(9))
 

@@ -13,17 +13,22 @@ import pytest
 import structlog
 import trio
 from tests.fakes.checkpoint_collection import Unacknowledged
-from tests.fakes.stream import LOST_ACK, NEVER_STORED, broken_after, stored_after
+from tests.fakes.nats_session import (
+    LOST_ACK,
+    NEVER_STORED,
+    NO_LEADER,
+    STREAM_FULL,
+    broken_after,
+    stored_after,
+)
 from tests.fakes.virtual_time import run_in_virtual_time
 from tests.stage.process import Process, World
 from tests.support.soak import seeds
 
 from mnc.errors import (
     CheckpointUnavailableError,
-    NatsUnavailableError,
     SourceRefusedError,
     SourceUnavailableError,
-    StreamFullError,
 )
 from mnc.position.resume import resume_from
 
@@ -36,14 +41,13 @@ _LATEST_S = 20.0
 """How long after it was sent a batch may still be stored."""
 
 
-_BUSY = NatsUnavailableError("busy")
 _NO_PRIMARY = CheckpointUnavailableError("no primary")
 _SOURCE_FAULTS = (
     SourceUnavailableError("no primary"),
     SourceUnavailableError("cursor killed"),
     SourceRefusedError("no privilege"),
 )
-_SINK_FAULTS = (_BUSY,)
+_SINK_FAULTS = (NO_LEADER,)
 _WRITE_FAULTS = (_NO_PRIMARY, Unacknowledged(_NO_PRIMARY))
 
 
@@ -59,21 +63,22 @@ class _Run:
         self._latest_s = rng.choice([0.002, 0.02, 0.2])
         self._world = World(
             latency=lambda: rng.uniform(0.0001, self._latest_s),
+            is_cluster=False,
             duplicate_window_s=rng.choice([0.0, 2.0, 120.0]),
         )
         delays_s = (0.5, 1.02, 1.1, 3.0, _LATEST_S)
         mark = (
             *(LOST_ACK, NEVER_STORED) * 2,
             *(stored_after(delay_s) for delay_s in delays_s),
-            _BUSY,
-            StreamFullError("full"),
+            NO_LEADER,
+            STREAM_FULL,
         )
         broken = [broken_after(1, seconds=delay_s) for delay_s in (0.0, *delays_s)]
         world = self._world
-        world.stream.publish_faults = self._faults("publish", (*mark, *broken))
-        world.stream.mark_faults = self._faults("mark", mark)
-        world.stream.read_faults = self._faults("read marker", _SINK_FAULTS)
-        world.stream.ensure_faults = self._faults("ensure", _SINK_FAULTS)
+        world.nats.publish_faults = self._faults("publish", (*mark, *broken))
+        world.nats.mark_faults = self._faults("mark", mark)
+        world.nats.read_faults = self._faults("read marker", _SINK_FAULTS)
+        world.nats.api_faults = self._faults("API", _SINK_FAULTS)
         world.source.open_faults = self._faults("open", _SOURCE_FAULTS)
         world.source.reply_faults = self._faults("reply", _SOURCE_FAULTS)
         world.checkpoints.read_faults = self._faults("load", (_NO_PRIMARY,))
@@ -127,14 +132,14 @@ class _Run:
                     source.write(rng.choice(_NAMES), padding_bytes=rng.choice([0, 0, 900]))
 
     async def _break_connections(self):
-        stream, rng = self._world.stream, self._rng
+        nats, rng = self._world.nats, self._rng
         while self._is_chaos:
             await trio.sleep(rng.uniform(1, 40))
             self._note("disconnected")
-            stream.disconnect()
+            nats.disconnect()
             await trio.sleep(rng.choice([0.001, 0.5, 8.0]))
             self._note("connected")
-            stream.connect()
+            nats.connect()
 
     async def _instance(self, number):
         """Run one process after another; each ends by a crash or a graceful stop."""

@@ -5,9 +5,10 @@ import random
 
 import pytest
 from tests.fakes.faults import Script
+from tests.fakes.nats import FakeNats
+from tests.fakes.nats_session import BAD_EVENT, DENIED, LOST_ACK, NEVER_STORED, NO_LEADER, Rejected
 from tests.fakes.observer import RecordingObserver
 from tests.fakes.payloads import FakePayloadStore
-from tests.fakes.stream import LOST_ACK, NEVER_STORED, FakeStream
 from tests.fakes.values import event, events
 from tests.fakes.virtual_time import virtual_time
 from tests.support.publishers import publisher_of
@@ -26,17 +27,18 @@ class _Bench:
     """A stream, an object store, and a publisher with policies for oversized and poison events."""
 
     def __init__(self, *, oversize="objectstore", poison="deadletter"):
-        self.stream = FakeStream()
+        self.nats = FakeNats()
+        self.stream, self._driver = self.nats.stream, self.nats.driver()
         self.store = FakePayloadStore()
         self.observer = RecordingObserver()
         self.remedies = Remedies(
             oversize=oversize, poison=poison, dead_letters=_DEAD_LETTERS, payloads=self.store
         )
-        self.publisher = publisher_of(self.stream, remedies=self.remedies, observer=self.observer)
+        self.publisher = publisher_of(self._driver, remedies=self.remedies, observer=self.observer)
 
     async def publish(self, *published):
         """Create the stream and publish the events."""
-        await self.stream.ensure()
+        await self._driver.ensure()
         await self.publisher.publish(published)
 
 
@@ -47,7 +49,7 @@ def _numbers(stored):
 def _refuse(bench, *numbers):
     """Make the stream reject only these events."""
     refused = {event(number).subject for number in numbers}
-    bench.stream.refused = lambda each: each.subject in refused
+    bench.nats.rejects = lambda each: each.subject in refused
 
 
 @pytest.mark.parametrize("seed", range(10))
@@ -70,19 +72,19 @@ async def test_events_that_jetstream_rejects_become_dead_letters(seed):
             assert each.payload == event(number).payload
             assert decode_headers(each.headers) == {
                 CAUSE_HEADER: "sink_refused",
-                ERROR_HEADER: "too many headers",
+                ERROR_HEADER: f"stream cs: {BAD_EVENT.description} (code {BAD_EVENT.code})",
                 SUBJECT_HEADER: event(number).subject,
             }
         else:
             assert each == event(number)
-    assert bench.publisher.reached == bench.stream.marker("users").progress
+    assert bench.publisher.reached == bench.stream.progress("users")
 
 
 @virtual_time
 async def test_the_error_is_raised_if_the_stream_also_rejects_the_dead_letter():
     """If the stream rejects every message, the events aren't at fault, and nothing is stored."""
     bench = _Bench()
-    bench.stream.refused = lambda _: True
+    bench.nats.rejects = lambda _: True
     with pytest.raises(NatsRefusedError) as raised:
         await bench.publish(*events(1, 100))
     assert raised.value.code
@@ -94,7 +96,7 @@ async def test_an_unknown_jetstream_error_does_not_create_a_dead_letter():
     """The event may not be at fault, so the publisher stores the earlier events and then raises."""
     bench = _Bench()
     _refuse(bench, 3)
-    bench.stream.refusal = NatsRefusedError("for whatever reason", code=10999)
+    bench.nats.rejection = Rejected(10999, "for whatever reason")
     with pytest.raises(NatsRefusedError, match="for whatever reason"):
         await bench.publish(*events(1, 9))
     assert bench.stream.events == events(1, 2)
@@ -104,11 +106,10 @@ async def test_an_unknown_jetstream_error_does_not_create_a_dead_letter():
 async def test_a_missing_publish_permission_does_not_create_a_dead_letter():
     """The permission error is raised after the first attempt, and nothing is stored."""
     bench = _Bench()
-    denial = NatsRefusedError("NATS denies publishing to cs.users.insert.>")
-    bench.stream.publish_faults = Script(denial)
-    with pytest.raises(NatsRefusedError):
+    bench.nats.publish_faults = Script(DENIED)
+    with pytest.raises(NatsRefusedError, match="NATS denies publishing"):
         await bench.publish(*events(1, 4))
-    assert len(bench.stream.batches) == 1
+    assert len(bench.nats.batches) == 1
     assert bench.stream.events == []
 
 
@@ -128,11 +129,13 @@ async def test_a_dead_letter_is_reported_even_if_its_acknowledgement_is_lost():
     """Telemetry receives the dead letter that was stored, not the original event."""
     bench = _Bench()
     _refuse(bench, 1)
-    bench.stream.publish_faults = Script(*[None] * 2, LOST_ACK)
+    bench.nats.publish_faults = Script(*[None] * 2, LOST_ACK)
     await bench.publish(*events(1, 3))
     (dead_letter,) = bench.observer.recoveries
     assert dead_letter.dead_letter is not None
-    assert bench.stream.events == [dead_letter, *events(2, 3)]
+    stored, *others = bench.stream.events
+    assert (stored.subject, stored.headers) == (dead_letter.subject, dead_letter.headers)
+    assert others == events(2, 3)
 
 
 @virtual_time
@@ -152,15 +155,15 @@ async def test_an_oversized_payload_is_moved_to_the_object_store():
     assert reference.bytes == len(_LARGE)
 
 
-@pytest.mark.parametrize("fault", [NEVER_STORED, LOST_ACK, NatsUnavailableError("no leader")])
+@pytest.mark.parametrize("fault", [NEVER_STORED, LOST_ACK, NO_LEADER])
 @virtual_time
 async def test_an_object_store_reference_is_published_once_despite_nats_faults(fault):
     """The message that stands in for an oversized event is retried like any other event."""
     bench = _Bench()
-    bench.stream.publish_faults = Script(fault)
+    bench.nats.publish_faults = Script(fault)
     await bench.publish(event(1, payload=_LARGE), event(2))
     assert _numbers(list(bench.stream.events)) == _numbers(events(1, 2))
-    assert bench.publisher.reached == bench.stream.marker("users").progress
+    assert bench.publisher.reached == bench.stream.progress("users")
 
 
 @virtual_time

@@ -185,15 +185,16 @@ async def test_snapshots_into_an_unresponsive_stream_do_not_block_other_snapshot
             await process.snapshot(name)
         await trio.sleep(0.05)
         assert all(isinstance(process.lanes[name].state, Copying) for name in names)
-        process.builder.streams[OWN_STREAM].publish = _never
+        process.before_publish = _never_if_silent
         await trio.sleep(5)
         await process.snapshot("users")
         await trio.sleep(5)
         assert _reads(world) == [1]
 
 
-async def _never(_):
-    await trio.sleep_forever()
+async def _never_if_silent(batch):
+    if batch.collection.startswith("silent"):
+        await trio.sleep_forever()
 
 
 @virtual_time
@@ -201,7 +202,7 @@ async def test_a_lane_does_not_start_if_its_marker_belongs_to_another_database()
     """Two connectors for two databases may have been given the same stream by mistake."""
     world = await make_world()
     marker = Marker(position=Position(token=token(1)), database="north")
-    await world.stream.publish(
+    await world.nats.publish(
         Batch(
             events=(),
             collection="users",
@@ -223,7 +224,7 @@ async def test_changing_the_database_in_mongo_uri_skips_no_changes():
     Collections outside the database in MONGO_URI get a prefix, so `users` becomes `test.users`. The
     lane resumes from the marker that was stored under the old name.
     """
-    world = await make_world(home=NAMESPACE.database)
+    world = await make_world()
     first = await world.acquire()
     written = world.source.write("users")
     assert written > first.position.token
@@ -235,7 +236,7 @@ async def test_changing_the_database_in_mongo_uri_skips_no_changes():
 @virtual_time
 async def test_a_collection_stays_paused_when_the_database_in_mongo_uri_changes():
     """The checkpoint stays behind in the old database, but the marker also records the pause."""
-    world = await make_world(home=NAMESPACE.database)
+    world = await make_world()
     first = await world.acquire()
     world.checkpoints.ask(NAMESPACE.collection, pause="pause")
     assert await world.acquire() == StayPaused()

@@ -7,7 +7,7 @@ import pytest
 import trio
 from tests.fakes.faults import Script
 from tests.fakes.lane_settings import settings_for
-from tests.fakes.stream import LOST_ACK, stored_after
+from tests.fakes.nats_session import LOST_ACK, stored_after
 from tests.fakes.virtual_time import virtual_time
 from tests.stage.process import Process, World
 from tests.support.soak import seeds
@@ -50,7 +50,7 @@ async def test_a_rewind_republishes_each_change_exactly_once_despite_crashes(see
         since = world.source.now
         _write(world, range(300, 2000))
         await trio.sleep(5)
-    world.stream.publish_faults = lambda: rng.choice([*[None] * 4, LOST_ACK, stored_after(1)])
+    world.nats.publish_faults = lambda: rng.choice([*[None] * 4, LOST_ACK, stored_after(1)])
     process = Process(world, "users")
     await process.rewind("users", since)
     last = 2000
@@ -65,7 +65,7 @@ async def test_a_rewind_republishes_each_change_exactly_once_despite_crashes(see
             await process.rewind("users", since)
         else:
             process = Process(world, "users")
-    world.stream.publish_faults = Script()
+    world.nats.publish_faults = Script()
     async with process:
         await trio.sleep(60)
         assert process.lanes["users"].state == Capturing()

@@ -6,7 +6,7 @@ import pytest
 import trio
 from tests.fakes.faults import Script
 from tests.fakes.lane_settings import FakeLaneSettings
-from tests.fakes.stream import LOST_ACK
+from tests.fakes.nats_session import LOST_ACK
 from tests.fakes.virtual_time import virtual_time
 from tests.stage.process import Process, World
 from tests.support.soak import seeds
@@ -105,8 +105,8 @@ async def test_crashes_and_lost_acknowledgements_repeat_no_match_and_no_change(s
     rng, world, written = random.Random(seed), _world(duplicate_window_s=0.1), []
     await _crash_after(_process(world), 0.5)
     for _ in range(8):
-        world.stream.publish_faults = Script(*rng.choices([None, LOST_ACK], k=3))
-        world.stream.mark_faults = Script(*rng.choices([None, LOST_ACK], k=3))
+        world.nats.publish_faults = Script(*rng.choices([None, LOST_ACK], k=3))
+        world.nats.mark_faults = Script(*rng.choices([None, LOST_ACK], k=3))
         if rng.random() < 0.5:
             written.append(world.source.write("users", operation="update", document_id=3))
         await _crash_after(_process(world), rng.uniform(0, 4))

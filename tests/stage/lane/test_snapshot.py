@@ -8,8 +8,8 @@ from itertools import count
 import pytest
 import trio
 from tests.fakes.faults import Script
-from tests.fakes.stream import LOST_ACK, broken_after, stored_after
-from tests.fakes.values import events
+from tests.fakes.nats_session import DENIED, LOST_ACK, STREAM_FULL, broken_after, stored_after
+from tests.fakes.values import event, events
 from tests.fakes.virtual_time import virtual_time
 from tests.stage.lane.lane_world import make_world
 from tests.stage.process import Process, World
@@ -18,13 +18,13 @@ from trio_util import run_and_cancelling
 
 from mnc.errors import (
     FenceLostError,
-    NatsRefusedError,
     OutcomeUnknownError,
     SourceUnavailableError,
     StreamFullError,
 )
 from mnc.lifecycle import Capturing, Copying
 from mnc.model import Snapshot, StreamSeq
+from mnc.nats.stream import JetStream
 from mnc.nats.writers import MAX_BATCH_BYTES, Batch
 from mnc.position.model import Marker, Position
 from mnc.position.requests import SnapshotRequest
@@ -165,11 +165,11 @@ async def test_all_pending_changes_are_published_before_the_next_snapshot_chunk(
         assert sum(event.operation == "insert" for event in world.stream.events) == 1100
 
 
-@pytest.mark.parametrize("error", [StreamFullError("full"), NatsRefusedError("denied")], ids=repr)
+@pytest.mark.parametrize("error", [STREAM_FULL, DENIED], ids=["full", "denied"])
 @pytest.mark.parametrize("stored_batches", [1, 2])
 @virtual_time
 async def test_no_document_is_repeated_if_a_chunk_fails_halfway_while_a_change_waits(
-    error, stored_batches
+    error, stored_batches, monkeypatch
 ):
     """A chunk of documents needs several batches, and NATS rejects one after storing the first.
 
@@ -178,8 +178,8 @@ async def test_no_document_is_repeated_if_a_chunk_fails_halfway_while_a_change_w
     """
     world = World()
     world.source.insert("users", 20)
-    world.stream.max_batch_events = 4
-    world.stream.publish_faults = Script(*[None] * stored_batches, error)
+    monkeypatch.setattr(JetStream, "max_batch_events", 4)
+    world.nats.publish_faults = Script(*[None] * stored_batches, error)
     process = Process(world, "users", snapshot_first=True)
     process.builder.documents.delays_s["users"] = 1
     async with process:
@@ -198,8 +198,8 @@ async def test_a_snapshot_stays_consistent_despite_crashes_and_concurrent_writes
     world = World(duplicate_window_s=0.1)
     for number in rng.sample(range(10**6), 400):
         world.source.write("users", document_id=number)
-    world.stream.publish_faults = lambda: rng.choice(
-        [*[None] * 6, LOST_ACK, stored_after(rng.uniform(0.5, 3)), StreamFullError("full")]
+    world.nats.publish_faults = lambda: rng.choice(
+        [*[None] * 6, LOST_ACK, stored_after(rng.uniform(0.5, 3)), STREAM_FULL]
     )
     for _ in range(12):
         process = Process(world, "users", snapshot_first=True, seed=rng.randrange(2**32))
@@ -209,7 +209,7 @@ async def test_a_snapshot_stays_consistent_despite_crashes_and_concurrent_writes
             await process.run()
         for _ in range(rng.randrange(5)):
             _change(world, rng)
-    world.stream.publish_faults = Script()
+    world.nats.publish_faults = Script()
     async with Process(world, "users", snapshot_first=True) as process:
         await trio.sleep(60)
         assert process.is_ready
@@ -261,7 +261,7 @@ async def test_a_snapshot_interrupted_between_two_documents_with_the_same_id_los
         world.source.write("users", document_id=number, padding_bytes=MAX_BATCH_BYTES // 5)
     world.documents.twins = {3}
     reached = await world.acquire(snapshot_first=True)
-    world.stream.publish_faults = Script(None, StreamFullError("full"))
+    world.nats.publish_faults = Script(None, STREAM_FULL)
     with pytest.raises(StreamFullError):
         await world.copy(reached)
     reads = [event.subject for event in world.stream.events]
@@ -289,7 +289,7 @@ async def test_a_snapshot_whose_final_marker_write_fails_completes_after_a_resta
     world = await make_world()
     world.source.write("users", document_id=1)
     reached = await world.acquire(snapshot_first=True)
-    world.stream.mark_faults = Script(None, StreamFullError("full"))
+    world.nats.mark_faults = Script(None, STREAM_FULL)
     with pytest.raises(StreamFullError):
         await world.copy(reached)
     under_way = await world.acquire()
@@ -329,7 +329,7 @@ async def test_a_snapshot_started_by_an_earlier_mnc_version_is_resumed():
     world.source.insert("users", 100)
     since = await world.source.current_token()
     snapshot = Snapshot(since=since, documents=60, after="00000059")
-    await world.stream.publish(
+    await world.nats.publish(
         Batch(
             events=(),
             collection="users",
@@ -465,11 +465,13 @@ async def test_a_snapshot_starts_after_any_delayed_event_of_the_previous_owner(a
     The event is either stored before the snapshot or rejected, so it can't follow a newer version
     of its document.
     """
-    world = await make_world()
-    first = await world.acquire()
+    world = await make_world(is_cluster=False)
+    first, previous = await world.acquire(), world.nats.driver()
+    await previous.ensure()
     committed = world.source.write("users")
-    late = events(1, 1)[0].replace(token=committed, message_id=committed.data)
-    world.stream.publish_faults = Script(broken_after(1, seconds=after_ms / 1000))
+    payload = b'{"_id":{"_data":"%b"}}' % committed.data.encode()
+    late = event(1, payload=payload).replace(token=committed, message_id=committed.data)
+    world.nats.publish_faults = Script(broken_after(1, seconds=after_ms / 1000))
 
     async def send():
         batch = Batch(
@@ -479,7 +481,7 @@ async def test_a_snapshot_starts_after_any_delayed_event_of_the_previous_owner(a
             expected_seq=first.stream_seq,
         )
         with pytest.raises(OutcomeUnknownError):
-            await world.stream.publish(batch)
+            await previous.publish(batch)
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(send)

@@ -52,7 +52,9 @@ async def test_checkpoint_writes_are_throttled_only_if_markers_suffice_for_recov
     bucket.
     """
     world, settings, names = World(), FakeLaneSettings(), [f"c{it}" for it in range(20)]
-    world.stream.has_lasting_markers = has_markers
+    if not has_markers:
+        await world.nats.driver().ensure()
+        world.stream.configure(discard="old", max_msgs=10**6)
     settings.form = lambda _: bucket  # type: ignore[method-assign] # the digest of a bucket
     async with Process(world, *names, settings=settings):
         await trio.sleep(3)
@@ -75,11 +77,11 @@ async def test_a_deferred_checkpoint_is_saved_when_nats_stops_answering():
     """
     world = World()
     async with _with_deferred_checkpoint(world):
-        world.stream.disconnect()
+        world.nats.disconnect()
         world.write("users")
         await trio.sleep(_SOON_S)
         assert not _lags(world)
-        world.stream.connect()
+        world.nats.connect()
 
 
 @pytest.mark.usefixtures("no_turns")

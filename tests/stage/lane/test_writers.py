@@ -3,20 +3,21 @@
 import pytest
 import trio
 from tests.fakes.faults import Script
-from tests.fakes.stream import FakeWriter
+from tests.fakes.nats_session import DENIED
 from tests.fakes.values import ns
 from tests.fakes.virtual_time import virtual_time
 from tests.stage.process import Process, World
+from trio_util import run_and_cancelling
 
-from mnc.errors import NatsRefusedError
+from mnc.nats.writers import CollectionWriter
 
 
 @pytest.fixture
 def calls(monkeypatch):
     """Record the calls of `keep_marker` and `close`, as pairs of a name and the writer."""
     calls = []
-    monkeypatch.setattr(FakeWriter, "keep_marker", lambda it, **_: calls.append(("keep", it)))
-    monkeypatch.setattr(FakeWriter, "close", lambda writer: calls.append(("close", writer)))
+    monkeypatch.setattr(CollectionWriter, "keep_marker", lambda it, **_: calls.append(("keep", it)))
+    monkeypatch.setattr(CollectionWriter, "close", lambda writer: calls.append(("close", writer)))
     return calls
 
 
@@ -30,7 +31,7 @@ async def test_a_restarted_lane_reuses_its_writer_until_the_collection_is_unassi
     world = World()
     async with Process(world, "users") as process:
         await trio.sleep(1)
-        world.stream.publish_faults = Script(NatsRefusedError("denied"))
+        world.nats.publish_faults = Script(DENIED)
         world.write("users")
         await trio.sleep(120)
         assert world.is_exact("users")
@@ -46,7 +47,9 @@ async def test_storing_the_start_position_of_a_collection_closes_its_writer(call
 
     The leader stores a start position for every collection, even those that others will own.
     """
-    await Process(World()).builder.begin(ns("users"))
+    process = Process(World())
+    async with run_and_cancelling(process.session.run):
+        await process.builder.begin(ns("users"))
     assert [name for name, _ in calls] == ["close"]
 
 

@@ -3,8 +3,8 @@
 import pytest
 from tests.fakes.checkpoint_collection import FakeCheckpointCollection
 from tests.fakes.faults import Script
+from tests.fakes.nats import FakeNats
 from tests.fakes.source import FakeSource
-from tests.fakes.stream import FakeStream
 from tests.fakes.tokens import event_token
 from tests.fakes.values import DATABASE, NAMESPACE
 from tests.fakes.virtual_time import virtual_time
@@ -81,7 +81,7 @@ async def test_migration_does_not_mistake_a_mongodb_outage_for_a_lost_position()
 @virtual_time
 async def test_a_migrated_token_takes_precedence_over_an_older_position_in_the_stream():
     """After the migration, mnc resumes from the previous connector's newest resume token."""
-    source, stream, store = FakeSource(), FakeStream(), FakeCheckpointCollection().store()
+    source, stream, store = FakeSource(), FakeNats().driver(), FakeCheckpointCollection().store()
     event, newest = source.write("users"), source.write("movies")
     await mark(stream, event)
     await apply(stream, store, newest)
@@ -95,7 +95,7 @@ async def test_migration_aborts_if_the_stream_has_advanced_past_the_chosen_token
 
     Such a newer position means that the connector is still publishing, so no checkpoint is written.
     """
-    source, stream, store = FakeSource(), FakeStream(), FakeCheckpointCollection().store()
+    source, stream, store = FakeSource(), FakeNats().driver(), FakeCheckpointCollection().store()
     newest, later = source.write("users"), source.write("users")
     await mark(stream, later)
     with pytest.raises(StreamMovedError):

@@ -10,11 +10,11 @@ import pytest
 import trio
 from structlog.testing import capture_logs
 from tests.contract.batches import batch_of
-from tests.contract.streams import OwnedStream
 from tests.fakes.jetstream import Message
 from tests.fakes.nats_server import FakeNatsServer
 from tests.fakes.nats_session import FakeSession
 from tests.fakes.virtual_time import unix_time, virtual_time
+from tests.support.owned_stream import OwnedStream
 
 from mnc.encode.subject import StreamSubjects
 from mnc.service.stream_upkeep import keep_renewing_markers

@@ -5,11 +5,11 @@ from contextlib import asynccontextmanager
 import pytest
 import trio
 from tests.contract.batches import batch_of, numbered
-from tests.contract.streams import OwnedStream
 from tests.fakes.jetstream import Message
 from tests.fakes.nats_server import FakeNatsServer
 from tests.fakes.nats_session import FakeSession
 from tests.fakes.virtual_time import unix_time, virtual_time
+from tests.support.owned_stream import OwnedStream
 from trio_util import run_and_cancelling
 
 from mnc.config import Retention

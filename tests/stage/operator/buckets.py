@@ -10,8 +10,6 @@ from itertools import pairwise
 
 from tests.stage.operator.consumer import messages_of
 
-from mnc.position.model import StreamPosition
-
 
 class Generations:
     """Checks the generations of one sequence."""
@@ -26,8 +24,7 @@ class Generations:
     def start(self, start):
         """Note that the connector starts with the settings of `start`."""
         for name, stream in self._streams.items():
-            _, last_seq = stream.back_up()
-            self._starts[name].append((last_seq, _shape(start)))
+            self._starts[name].append((stream.last_seq, _shape(start)))
 
     def lose_messages(self, stream, name, checkpoint):
         """Note that a stream may have lost messages; `checkpoint` is the collection's progress."""
@@ -49,14 +46,10 @@ class Generations:
         `has_harm` means that the stream may have reused sequence numbers. With `may_rebuild`,
         something other than a change of the settings justifies a rebuild.
         """
-        markers = [
-            it
-            for it in self._streams[stream].until(math.inf)
-            if it.collection == name and isinstance(it.content, StreamPosition)
-        ]
+        markers = [it.position.marker for it in self._streams[stream].history if it.marked == name]
         if not markers:
             return
-        shape, generation = self._shape_at(stream, math.inf), markers[-1].content.marker.generation
+        shape, generation = self._shape_at(stream, math.inf), markers[-1].generation
         if (generation is None) != (shape is None):
             yield f"the generation of {name} is {generation}, which contradicts NATS_KV_BUCKET"
         elif generation is not None and generation == self._outdated.get(name):
@@ -72,9 +65,8 @@ class Generations:
         return [shape for last_seq, shape in self._starts[stream] if last_seq < seq][-1]
 
 
-def _is_needless(before, after):
+def _is_needless(old, new):
     """Return whether the generation changes between two markers, though no setting has."""
-    old, new = before.content.marker, after.content.marker
     if old.generation is None or new.generation is None or old.is_released:
         return False
     return old.generation.digest == new.generation.digest and old.generation != new.generation

@@ -13,9 +13,9 @@ from unittest.mock import patch
 import trio
 from pymongo.errors import ServerSelectionTimeoutError
 from tests.fakes.checkpoint_collection import FakeCheckpointCollection
+from tests.fakes.nats import FakeNats
+from tests.fakes.nats_session import NO_LEADER
 from tests.fakes.source import FakeSource
-from tests.fakes.stream import FakeStream
-from tests.fakes.stream_view import StreamView
 from tests.fakes.values import DATABASE
 from tests.stage.operator.steps import (
     HOMES,
@@ -87,22 +87,25 @@ class Servers:
             for home in HOMES
         }
         """The checkpoint collection of each database that MONGO_URI may name."""
-        self.streams = {name: FakeStream(name=name, latency=self._call) for name in _STREAMS}
+        self.nats = FakeNats(latency=lambda: self.call_s)
+        self.nats.on_send = self._note_sent
         self.call_s = _CALL_S
         """How long a call takes."""
         self._calls_left = math.inf
         self._called = trio.Event()
 
+    @property
+    def streams(self):
+        return {name: self.nats.stream_named(name) for name in _STREAMS}
+
     def beside(self, other):
         """Return a second connector's servers; `other` names the server that isn't shared."""
         servers = Servers(cluster="other ")
-        for stream in servers.streams.values():
-            stream.creation = "second"
         if other != "mongodb":
             servers.source, servers.tokens = self.source, self.tokens
         servers.source.now = self.source.now
         if other != "nats":
-            servers.streams = self.streams
+            servers.nats = self.nats
         return servers
 
     def _call(self):
@@ -111,31 +114,45 @@ class Servers:
             self._called.set()
         return self.call_s
 
+    def _note_sent(self, messages):
+        """Count reads and writes of markers, but not the driver's polls and lookups of events."""
+        last = messages[-1]
+        if "_position." in last.subject or (
+            b'"last_by_subj"' in last.payload and b"_position." in last.payload
+        ):
+            self._call()
+
     async def wait_called(self, count):
         """Wait for `count` more calls to the servers. The last call is still in flight."""
         self._calls_left, self._called = count, trio.Event()
         await self._called.wait()
 
-    def disconnect(self, server):
-        """Make a server unreachable."""
+    def disconnect(self, server, *, is_noticed=True):
+        """Make a server unreachable. Unless that `is_noticed`, NATS keeps the connection."""
         if server == "nats":
-            for stream in self.streams.values():
-                stream.disconnect()
+            if is_noticed:
+                self.nats.disconnect()
+            else:
+                self._answer_with(NO_LEADER)
             return
         away = partial(SourceUnavailableError, "no primary")
         self.source.open_faults = self.source.reply_faults = away
         for tokens in self.tokens.values():
             tokens.faults = partial(ServerSelectionTimeoutError, "no primary")
 
-    def connect(self, server, *, is_noticed=True):
+    def connect(self, server):
         """Make a server reachable again."""
         if server == "nats":
-            for stream in self.streams.values():
-                stream.connect(is_noticed=is_noticed)
+            self._answer_with(None)
+            self.nats.connect()
             return
         self.source.open_faults = self.source.reply_faults = lambda: None
         for tokens in self.tokens.values():
             tokens.faults = lambda: None
+
+    def _answer_with(self, fault):
+        nats = self.nats
+        nats.publish_faults = nats.mark_faults = nats.read_faults = nats.api_faults = lambda: fault
 
 
 def _stored_in(servers, start):
@@ -153,14 +170,10 @@ class Connector(SingleInstance):
 
     def __init__(self, servers, start, *, has_decided=False):
         settings = settings_of(start, has_decided=has_decided)
-        streams = {
-            name: StreamView(stream, settings.subjects_of(name), account=servers.streams)
-            for name, stream in servers.streams.items()
-        }
         super().__init__(
             settings,
             checkpoints=servers.tokens[start.home],
-            streams=streams,
+            nats=servers.nats,
             store=MongoCheckpointStore(**_stored_in(servers, start), connector=start.cluster),
         )
         self.builder.idle_lanes.saves_per_round = 1  # the others are extended

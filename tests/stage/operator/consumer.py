@@ -3,9 +3,6 @@
 import json
 from dataclasses import dataclass
 
-from mnc.encode.headers import decode_headers
-from mnc.model import EncodedEvent
-
 _GONE = frozenset({"drop", "rename", "dropDatabase"})
 
 _OF_SNAPSHOTS = frozenset({"read", "snapshotBegin", "snapshotEnd"})
@@ -34,9 +31,9 @@ def messages_of(stream, collection):
     """Return the messages of a collection."""
     found = []
     for message in stream.messages:
-        if message.collection != collection or not isinstance(message.content, EncodedEvent):
+        if not message.is_event_of(collection):
             continue  # of another collection, or a position marker
-        headers = decode_headers(message.content.headers)
+        headers = message.headers
         found.append(
             Message(
                 seq=message.stream_seq,
@@ -44,7 +41,7 @@ def messages_of(stream, collection):
                 document=headers.get("ce-subject", ""),
                 change=headers["ce-id"],
                 is_rewound="Mnc-Rewind" in headers,
-                payload=message.content.payload,
+                payload=message.payload,
             )
         )
     return found

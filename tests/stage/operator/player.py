@@ -18,8 +18,6 @@ from mnc.model import ClusterTime, Namespace
 
 _MOST_CALLS_S = 10
 
-_RELEASED_MARKER_TTL_S = 10
-
 _DISCOVERED_S = 15
 """How long it may take until discovery has found the existing collections."""
 
@@ -111,9 +109,9 @@ class _Player:
                 with trio.move_on_after(_MOST_CALLS_S):
                     await self._wait_published()
             case do.Outage(server, seconds, is_noticed):
-                self._servers.disconnect(server)
+                self._servers.disconnect(server, is_noticed=is_noticed)
                 self._back_at[server] = max(self._back_at[server], trio.current_time() + seconds)
-                self._nursery.start_soon(self._reconnect, server, is_noticed)
+                self._nursery.start_soon(self._reconnect, server)
             case do.Slow(call_s):
                 self._servers.call_s = call_s
             case do.Start():
@@ -271,8 +269,6 @@ class _Player:
     async def _keep_time(self):
         while True:
             self._tell_time()
-            for stream in self._servers.streams.values():
-                stream.expire_markers(ttl_s=_RELEASED_MARKER_TTL_S)
             await trio.sleep(_NOOP_S)
 
     async def _wait_published(self):
@@ -290,11 +286,11 @@ class _Player:
             if late_s > 0:
                 source.tick(seconds=late_s)
 
-    async def _reconnect(self, server, is_noticed):
+    async def _reconnect(self, server):
         back_at = self._back_at[server]
         await trio.sleep_until(back_at)
         if self._back_at[server] == back_at:  # unless a longer outage has begun meanwhile
-            self._servers.connect(server, is_noticed=is_noticed)
+            self._servers.connect(server)
 
     # --- the connector and its commands ----------------------------------------------------------
 
@@ -523,14 +519,14 @@ class _Player:
 
 def _forget(stream, step):
     """Let a stream lose its last messages, unless it would have no events, like a new one."""
-    last = stream.back_up()[1] - step.messages
-    left = [it for it in stream.until(last) if getattr(step, "has_markers", True) or not it.payload]
-    if all(it.payload for it in left):
+    last, has_markers = stream.last_seq - step.messages, getattr(step, "has_markers", True)
+    left = [it for it in stream.history if it.stream_seq <= last and (has_markers or not it.marked)]
+    if not any(it.event for it in left):
         return
     if isinstance(step, do.Promote):
         stream.restore((left, last))
     else:
-        stream.forget(last)
+        stream.lose_after(last)
 
 
 class Outcome(NamedTuple):

@@ -194,7 +194,7 @@ _SEQUENCES = {
             *(*_BEGIN, Stop(), Sleep(1), Rewind("users", 60), _PLAIN, Calls(calls), Kill()),
             *(Start(snapshots=False, home="office"), Sleep(4), *_RESTART),
         )
-        for calls in range(6, 14)
+        for calls in range(6, 16)
     },
     "a paused collection returns to its first stream": (
         *(*_BEGIN, Stop(), Start("payments", snapshots=False), Sleep(4), Pause("users"), Sleep(9)),

@@ -11,7 +11,6 @@ from itertools import pairwise
 from unittest.mock import AsyncMock
 
 import pytest
-from tests.fakes.stream import FakeReleasedMarkers
 from tests.stage.operator.player import run
 from tests.stage.operator.steps import (
     Calls,
@@ -31,6 +30,8 @@ from tests.stage.operator.steps import (
 )
 from tests.stage.process import OWN_STREAM
 from tests.support.soak import variants
+
+from mnc.nats.markers.released_markers import ReleasedMarkers
 
 _NAMES = Start(snapshots=False)
 _GLOBS = replace(_NAMES, selection="globs")
@@ -287,7 +288,7 @@ def test_switching_from_a_glob_to_names_soon_after_a_drop_warns_of_skipped_chang
 @pytest.fixture
 def lasting_markers(monkeypatch):
     """As in a work queue, a dropped collection's marker stays, and doesn't show the release."""
-    monkeypatch.setattr(FakeReleasedMarkers, "can_expire", AsyncMock(return_value=False))
+    monkeypatch.setattr(ReleasedMarkers, "can_expire", AsyncMock(return_value=False))
 
 
 @pytest.mark.usefixtures("lasting_markers")

@@ -45,14 +45,14 @@ async def test_an_unassigned_collection_is_drained_before_it_is_handed_over():
     world = World()
     async with Process(world, *_NAMES, epoch=1) as process:
         await trio.sleep(1)
-        world.stream.disconnect()
+        world.nats.disconnect()
         world.write(*_NAMES, count=3)
         await trio.sleep(1)
         process.assign("movies", "orders", epoch=1)
         assert process.lanes["users"].state == Draining()
         await trio.sleep(1)
         assert process.relinquished == []
-        world.stream.connect()
+        world.nats.connect()
         await trio.sleep(2)
         assert process.relinquished == [("users", 1)]
         assert world.is_exact(*_NAMES)
@@ -86,7 +86,7 @@ async def test_draining_an_unassigned_collection_times_out_while_nats_is_down():
     world = World()
     async with Process(world, "users", epoch=1) as process:
         await trio.sleep(1)
-        world.stream.disconnect()
+        world.nats.disconnect()
         world.write("users", count=3)
         await trio.sleep(1)
         process.assign()
@@ -95,7 +95,7 @@ async def test_draining_an_unassigned_collection_times_out_while_nats_is_down():
         await trio.sleep(0.2 + 2)
         assert process.relinquished == [("users", 1)]
         assert process.builder.budget.used_bytes == 0
-        world.stream.connect()
+        world.nats.connect()
         process.assign("users", epoch=2)
         await trio.sleep(2)
         assert world.is_exact("users")
@@ -144,7 +144,7 @@ async def test_a_collection_that_is_assigned_back_waits_until_its_old_lane_has_d
     world = World()
     async with Process(world, "users", epoch=1) as process:
         await trio.sleep(1)
-        world.stream.disconnect()
+        world.nats.disconnect()
         world.write("users", count=3)
         await trio.sleep(1)
         process.assign()
@@ -155,7 +155,7 @@ async def test_a_collection_that_is_assigned_back_waits_until_its_old_lane_has_d
         await trio.sleep(1)
         assert len(process.builder.readers) == 1
         states = [process.lanes["users"].state]
-        world.stream.connect()
+        world.nats.connect()
         await trio.sleep(2)
         states.append(process.lanes["users"].state)
         assert states == [Draining(), Capturing()]
@@ -187,12 +187,12 @@ async def test_random_reassignments_publish_every_change_exactly_once(seed):
             for process, mine in zip(processes, owned, strict=True):
                 process.assign_epochs(mine)
             if rng.random() < 0.1:
-                world.stream.disconnect()
+                world.nats.disconnect()
             elif rng.random() < 0.3:
-                world.stream.connect()
+                world.nats.connect()
             world.write(*_NAMES)
             await trio.sleep(rng.choice([0.0, 0.001, 0.003, 0.02, 0.2, 2.0]))
-        world.stream.connect()
+        world.nats.connect()
         for process in processes:
             process.assign_epochs({})
         await trio.sleep(60)
@@ -215,13 +215,13 @@ async def test_a_graceful_shutdown_drains_the_captured_events():
     async with trio.open_nursery() as nursery:
         nursery.start_soon(process.run)
         await trio.sleep(1)
-        world.stream.disconnect()
+        world.nats.disconnect()
         world.write(*_NAMES, count=20)
         await trio.sleep(5)
         process.stop()
         await trio.sleep(100)
         assert world.stored("users") == []
-        world.stream.connect()
+        world.nats.connect()
     assert world.is_exact(*_NAMES)
     for name in _NAMES:
         assert world.checkpoint(name).stream_seq == world.marker(name).stream_seq

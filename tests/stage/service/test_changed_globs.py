@@ -5,11 +5,12 @@ from contextlib import asynccontextmanager
 import pytest
 import trio
 from tests.fakes.checkpoint_collection import FakeCheckpointCollection
+from tests.fakes.nats import FakeNats
 from tests.fakes.source import FakeSource
-from tests.fakes.stream import FakeStream
 from tests.fakes.values import DATABASE
 from tests.fakes.virtual_time import virtual_time
 from tests.stage.single_instance import SingleInstance, watching
+from trio_util import run_and_cancelling
 
 from mnc.model import Namespace
 from mnc.mongo.checkpoints.requests import MongoRequests
@@ -21,7 +22,7 @@ class _Servers:
     def __init__(self):
         self.source = FakeSource()
         self.documents = FakeCheckpointCollection(self.source)
-        self.streams = {name: FakeStream(name=name) for name in ("cs", "other")}
+        self.nats = FakeNats()
 
     def stored_in(self, stream):
         return {"connection": self.documents, "collection": "", "stream_of": lambda _: stream}
@@ -30,7 +31,7 @@ class _Servers:
         settings = watching(
             *watched.split(","), nats_stream_name=stream, raft_cluster_name="connector"
         )
-        return SingleInstance(settings, checkpoints=self.documents, streams=self.streams)
+        return SingleInstance(settings, checkpoints=self.documents, nats=self.nats)
 
     @asynccontextmanager
     async def connector(self, watched, stream="cs"):
@@ -41,7 +42,7 @@ class _Servers:
             await trio.sleep(15)
 
     def published(self, stream):
-        return [it.token for it in self.streams[stream].events]
+        return [it.token for it in self.nats.stream_named(stream).events]
 
 
 @pytest.mark.parametrize("stream", ["cs", "other"])
@@ -91,7 +92,8 @@ async def test_an_oplog_gap_is_counted_in_the_metrics_before_the_collection_has_
         pass
     servers.source.forget()
     process = servers.instance("orders", "other")
-    await process.builder.begin(_ORDERS)
+    async with run_and_cancelling(process.session.run):
+        await process.builder.begin(_ORDERS)
     assert _gaps(process) == 1
 
 

@@ -5,14 +5,14 @@ import random
 import pytest
 import trio
 from structlog.testing import capture_logs
-from tests.fakes.faults import Script
-from tests.fakes.stream import FakeStream
+from tests.fakes.faults import Script, one_millisecond
+from tests.fakes.nats_session import STREAM_FULL
 from tests.fakes.values import why_unready
 from tests.fakes.virtual_time import virtual_time
 from tests.stage.process import Process, World
 from tests.support.soak import seeds
 
-from mnc.errors import SourceUnavailableError, StreamFullError
+from mnc.errors import SourceUnavailableError
 from mnc.lifecycle import Capturing
 
 BUDGET_BYTES = 1024 * 1024
@@ -23,24 +23,14 @@ BACKLOG = 300
 _PADDING_BYTES = 10_000
 
 
-class _Uneven(FakeStream):
-    """A stream that delays the batches of some collections."""
+def _delay(process, collection, seconds):
+    """Delay each batch of one collection."""
 
-    def __init__(self):
-        super().__init__()
-        self.delays_s = {}
+    async def wait(batch):
+        if batch.collection == collection:
+            await trio.sleep(seconds)
 
-    async def publish(self, batch):
-        await trio.sleep(self.delays_s.get(batch.collection, 0.0))
-        return await super().publish(batch)
-
-
-class UnevenWorld(World):
-    """A world whose stream can delay individual collections."""
-
-    def __init__(self):
-        super().__init__()
-        self.stream = _Uneven()
+    process.before_publish = wait
 
 
 def write_backlog(world, collection, *, events=BACKLOG):
@@ -58,10 +48,10 @@ async def test_a_stuck_lane_does_not_hold_up_the_others():
 
     The stuck lane later catches up without a restart, and rejoins the shared change stream.
     """
-    world = UnevenWorld()
+    world = World()
     async with Process(world, *_NAMES, budget_bytes=BUDGET_BYTES) as process:
         await trio.sleep(1)
-        world.stream.delays_s = {"users": 20.0}
+        _delay(process, "users", 20.0)
         write_backlog(world, "users")
         world.write("movies", "orders")
         await trio.sleep(2)
@@ -71,7 +61,7 @@ async def test_a_stuck_lane_does_not_hold_up_the_others():
             await trio.sleep(0.1)
             assert world.is_exact("movies", "orders")
         assert len(world.stored("users")) < BACKLOG
-        world.stream.delays_s = {}
+        process.before_publish = None
         await trio.sleep(60)
         assert world.is_exact("users")
         assert world.open_streams == [set(_NAMES)]
@@ -87,12 +77,12 @@ async def test_a_nats_outage_does_not_open_a_change_stream_for_each_collection()
     world = World()
     async with Process(world, *names, budget_bytes=BUDGET_BYTES):
         await trio.sleep(1)
-        world.stream.disconnect()
+        world.nats.disconnect()
         for name in names:
             write_backlog(world, name)
         await trio.sleep(120)
         assert len(world.source.streams) <= 4
-        world.stream.connect()
+        world.nats.connect()
         await trio.sleep(60)
         assert world.is_exact(*names)
         assert world.open_streams == [set(names)]
@@ -105,11 +95,11 @@ async def test_a_slow_lane_keeps_running_when_mongodb_rejects_an_extra_change_st
     If MongoDB rejects that change stream, no lane fails and nothing is lost. mnc tries to open it
     at most twice a minute.
     """
-    world = UnevenWorld()
+    world = World()
     async with Process(world, *_NAMES, budget_bytes=BUDGET_BYTES) as process:
         await trio.sleep(1)
         world.source.stream_limit = 1
-        world.stream.delays_s = {"users": 1.0}
+        _delay(process, "users", 1.0)
         write_backlog(world, "users", events=3000)
         with capture_logs() as logs:
             for _ in range(60):
@@ -118,7 +108,7 @@ async def test_a_slow_lane_keeps_running_when_mongodb_rejects_an_extra_change_st
                 assert {type(lane.state) for lane in process.lanes.values()} == {Capturing}
         assert [it["event"] for it in logs].count("mongo.stream_refused") == 1
         assert 1 <= world.source.refused <= 2
-        world.stream.delays_s = {}
+        process.before_publish = None
         await trio.sleep(60)
         assert world.is_exact(*_NAMES)
         assert world.open_streams == [set(_NAMES)]
@@ -136,7 +126,7 @@ async def test_a_restarted_lane_catches_up_on_the_shared_change_stream_if_no_oth
     async with Process(world, *_NAMES):
         await trio.sleep(1)
         world.source.stream_limit = 1
-        world.stream.publish_faults = Script(StreamFullError("full"))
+        world.nats.publish_faults = Script(STREAM_FULL)
         world.write("users")
         for _ in range(40):
             await trio.sleep(1)
@@ -216,6 +206,7 @@ async def test_the_first_of_many_collections_capture_while_the_others_are_still_
     """
     names = [f"c{number}" for number in range(250)]
     world = World(latency=lambda: latency_s)
+    world.nats.latency = one_millisecond  # only MongoDB is slow
     if not is_new:
         async with trio.open_nursery() as nursery:
             earlier = Process(world, *names)

@@ -33,15 +33,19 @@ class _Instance:
     world: World = field(default_factory=World)
 
     def __post_init__(self):
+        self._process = Process(self.world)
         self.positions = FirstPositions(
             Discovery(self.watched, self._discovery),
-            begin=Process(self.world).builder.begin,
+            begin=self._process.builder.begin,
             store=self.world.store,
         )
 
     @asynccontextmanager
     async def running(self):
-        async with run_and_cancelling(self.positions.run):
+        async with (
+            run_and_cancelling(self._process.session.run),
+            run_and_cancelling(self.positions.run),
+        ):
             yield
 
     async def get_ready(self):

@@ -2,7 +2,7 @@
 
 import trio
 from tests.fakes.faults import Script
-from tests.fakes.stream import NEVER_STORED
+from tests.fakes.nats_session import NEVER_STORED
 from tests.fakes.values import events
 from tests.fakes.virtual_time import virtual_time
 from tests.stage.lane.lane_world import make_world
@@ -31,7 +31,7 @@ async def test_the_freshness_timestamp_stops_at_the_oldest_unpublished_change():
     async with run_and_cancelling(lane.run):
         await trio.sleep(1)
         assert stored_before_s(lane) == frontier.cluster_time.seconds
-        world.stream.suspect_data_loss()
+        world.driver.suspect_data_loss()
         assert stored_before_s(lane) is None
 
 
@@ -43,14 +43,14 @@ async def test_the_freshness_timestamp_passes_a_batch_only_after_nats_acknowledg
     lacks those changes.
     """
     world = await make_world()
-    world.stream.publish_faults = Script(NEVER_STORED)
+    world.nats.publish_faults = Script(NEVER_STORED)
     lane, batch, frontier = world.lane(), events(1, 3), ResumeToken("8265F0C0FF00000001")
     lane.route.follow(shared := SharedFrontier(lane.route.frontier))
     await lane.route.deliver(batch)
     shared.advance(frontier)
     async with run_and_cancelling(lane.run):
         await trio.sleep(0.5)  # the attempt times out after a second
-        assert len(world.stream.batches) == 1
+        assert len(world.nats.batches) == 1
         assert stored_before_s(lane) == batch[0].token.cluster_time.seconds
         await trio.sleep(60)
         assert stored_before_s(lane) == frontier.cluster_time.seconds

@@ -4,9 +4,8 @@ import pytest
 import trio
 from pymongo.errors import OperationFailure
 from tests.fakes.checkpoint_collection import FakeCheckpointCollection
+from tests.fakes.nats import FakeNats
 from tests.fakes.source import FakeSource
-from tests.fakes.stream import FakeStream
-from tests.fakes.stream_view import StreamView
 from tests.fakes.values import ns
 from tests.fakes.virtual_time import virtual_time
 from tests.stage.single_instance import SingleInstance, watching
@@ -25,16 +24,13 @@ class _Site:
         self.checkpoints = {name: FakeCheckpointCollection(self.source) for name in names}
         for collection in self.checkpoints.values():
             collection.neighbours = self.checkpoints
-        self._streams = {name: FakeStream(name=name) for name in ("cs", "shop")}
+        self._nats = FakeNats()
         self.source.write("orders")
 
     def running(self, stream, watched=None, **settings):
         settings = watching(watched or self._watched, nats_stream_name=stream, **settings)
-        view = StreamView(
-            self._streams[stream], settings.subjects_of(stream), account=self._streams
-        )
         checkpoints = self.checkpoints[settings.mongo_resume_tokens_collection]
-        return SingleInstance(settings, checkpoints=checkpoints, streams={stream: view}).running()
+        return SingleInstance(settings, checkpoints=checkpoints, nats=self._nats).running()
 
     async def wait(self, seconds):
         for _ in range(seconds):
@@ -52,7 +48,7 @@ class _Site:
 
     @property
     def published(self):
-        return [event.operation for event in self._streams["shop"].events]
+        return [event.operation for event in self._nats.stream_named("shop").events]
 
 
 @pytest.mark.parametrize("watched", ["orders", "*"])

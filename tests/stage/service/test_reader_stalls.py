@@ -209,22 +209,21 @@ async def test_an_instance_stays_ready_while_it_catches_up_on_a_backlog():
 
 
 @virtual_time
-async def test_backpressure_counts_as_a_stall_only_if_nats_acknowledges_nothing(monkeypatch):
+async def test_backpressure_counts_as_a_stall_only_if_nats_acknowledges_nothing():
     """An instance stays ready while slow publishing keeps it from reading MongoDB for minutes.
 
     The instance becomes unready only when NATS stops acknowledging batches altogether.
     """
     world = World()
     async with _watched(world, "users", budget_bytes=20_000) as (process, _):
-        publish, is_stuck = world.stream.publish, False
+        is_stuck = False
 
-        async def slowly(batch):
+        async def slowly(_):
             await trio.sleep(100)
             while is_stuck:  # noqa: ASYNC110 - on virtual time
                 await trio.sleep(1)
-            return await publish(batch)
 
-        monkeypatch.setattr(world.stream, "publish", slowly)
+        process.before_publish = slowly
         world.source.insert("users", 300)
         await _stays_ready(process, 2 * BACKPRESSURE_STALL_S, world.source.tick)
         is_stuck = True

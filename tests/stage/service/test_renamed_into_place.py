@@ -6,8 +6,8 @@ MongoDB emits a rename for it, and no events for its documents.
 import pytest
 import trio
 from tests.fakes.checkpoint_collection import FakeCheckpointCollection
+from tests.fakes.nats import FakeNats
 from tests.fakes.source import FakeChangeStream, FakeSource
-from tests.fakes.stream import FakeStream
 from tests.fakes.virtual_time import virtual_time
 from tests.stage.single_instance import SingleInstance, watching
 from trio_util import run_and_cancelling
@@ -17,7 +17,8 @@ _READS = ["read"] * 3
 
 class _World:
     def __init__(self, snapshot, operations="insert"):
-        self.source, self.stream = FakeSource(), FakeStream(duplicate_window_s=0)
+        self.source, self._nats = FakeSource(), FakeNats(duplicate_window_s=0)
+        self.stream = self._nats.stream
         self.source.tick(seconds=600)
         self._checkpoints = FakeCheckpointCollection(self.source)
         self._settings = watching(
@@ -26,9 +27,7 @@ class _World:
 
     async def run_for(self, seconds, during=lambda: None):
         """Run an instance, call `during` after a second, and kill it `seconds` later."""
-        instance = SingleInstance(
-            self._settings, checkpoints=self._checkpoints, streams={"cs": self.stream}
-        )
+        instance = SingleInstance(self._settings, checkpoints=self._checkpoints, nats=self._nats)
         async with run_and_cancelling(instance.run):
             await trio.sleep(1)
             during()

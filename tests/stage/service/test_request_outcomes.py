@@ -4,7 +4,6 @@ import json
 
 import pytest
 import trio
-from tests.fakes.stream import FakeStream
 from tests.fakes.values import NAMESPACE
 from tests.fakes.virtual_time import virtual_time
 from tests.stage.process import World
@@ -56,7 +55,7 @@ async def test_a_short_snapshot_is_completed_with_its_count_also_after_a_restart
 async def test_the_first_checkpoint_without_the_snapshot_has_its_count():
     """`mnc snapshot --wait` prints that count. NATS is slower here than a checkpoint's interval."""
     world, requests = _world(7)
-    world.stream = FakeStream(latency=lambda: 0.5)
+    world.nats.latency = lambda: 0.5
     async with running(world, checkpoint_interval_s=0.1):
         await trio.sleep(20)
         await requests.snapshot(NAMESPACE)

@@ -10,8 +10,8 @@ import pytest
 import trio
 from pymongo.errors import AutoReconnect
 from tests.fakes.checkpoint_collection import FakeCheckpointCollection
+from tests.fakes.nats import FakeNats
 from tests.fakes.source import FakeSource
-from tests.fakes.stream import FakeStream
 from tests.fakes.values import NAMESPACE
 from tests.fakes.virtual_time import virtual_time
 from tests.stage.single_instance import SingleInstance, watching
@@ -45,7 +45,7 @@ class _Connector:
         place = {"collection": "", "stream_of": lambda _: "cs"}
         self.requests = MongoRequests(self.documents, **place)
         self.process = SingleInstance(
-            watching("users"), checkpoints=self.documents, streams={"cs": FakeStream()}
+            watching("users"), checkpoints=self.documents, nats=FakeNats()
         )
 
     @property

@@ -2,6 +2,7 @@
 
 import trio
 from tests.fakes.faults import Script
+from tests.fakes.nats_session import STREAM_FULL, broken_after
 from tests.fakes.virtual_time import virtual_time
 from tests.stage.process import Process, World
 from trio_util import run_and_cancelling
@@ -13,6 +14,12 @@ async def _publish(world, count):
     for _ in range(count):
         world.write("users")
         await trio.sleep(0.1)
+
+
+def _fill_up_after(world, events):
+    """Store only so many events of the next batch, and no marker until `mark_faults` ends."""
+    world.nats.publish_faults = Script(broken_after(events))
+    world.nats.mark_faults = lambda: STREAM_FULL
 
 
 @virtual_time
@@ -61,16 +68,16 @@ async def test_events_of_a_partly_stored_batch_are_not_republished_after_they_ex
     Those events later expire, so the stream has no trace of them. The lane must still continue
     after them.
     """
-    world = World(duplicate_window_s=0)
+    world = World(is_cluster=False, duplicate_window_s=0)
     async with Process(world, "users"):
         await trio.sleep(5)
         await _publish(world, 1)
-        world.stream.fill_up_after(2)
+        _fill_up_after(world, 2)
         world.write("users", count=4)
         await trio.sleep(10)
         earlier = world.stored("users")
         world.stream.expire()
-        world.stream.mark_faults = Script()
+        world.nats.mark_faults = Script()
         await trio.sleep(60)
         assert len(earlier) == 3
         assert [*earlier, *world.stored("users")] == world.expected("users")
@@ -83,18 +90,18 @@ async def test_a_crash_after_a_partly_stored_batch_causes_no_duplicates_when_its
     The next process finds those events and records them in the checkpoint, so it doesn't publish
     them again after they expire.
     """
-    world = World(duplicate_window_s=0)
+    world = World(is_cluster=False, duplicate_window_s=0)
     async with run_and_cancelling(Process(world, "users").run):
         await trio.sleep(5)
         await _publish(world, 1)
-        world.stream.fill_up_after(2)
+        _fill_up_after(world, 2)
         world.write("users", count=4)
         await trio.sleep(0.5)
     async with Process(world, "users"):
         await trio.sleep(10)
         earlier = world.stored("users")
         world.stream.expire()
-        world.stream.mark_faults = Script()
+        world.nats.mark_faults = Script()
         await trio.sleep(60)
         assert len(earlier) == 3
         assert [*earlier, *world.stored("users")] == world.expected("users")

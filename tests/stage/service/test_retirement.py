@@ -22,8 +22,9 @@ from pymongo.errors import OperationFailure
 from structlog.testing import capture_logs
 from tests.fakes.checkpoint_collection import FakeCheckpointCollection
 from tests.fakes.discovery import discover
+from tests.fakes.nats import FakeNats
 from tests.fakes.source import FakeSource
-from tests.fakes.stream import RETIREMENT_MARKER, FakeStream
+from tests.fakes.stream_contents import StreamContents
 from tests.fakes.values import DATABASE, idle, ns, token
 from tests.fakes.virtual_time import run_in_virtual_time, virtual_time
 from tests.stage.process import Process
@@ -53,7 +54,8 @@ class _Servers:
         self.source = FakeSource()
         self.source.tick(seconds=600)
         self.documents = FakeCheckpointCollection(self.source)
-        self.stream = FakeStream(duplicate_window_s=0)
+        self.nats = FakeNats(duplicate_window_s=0)
+        self.stream = self.nats.stream
         self.requests = MongoRequests.of(_SETTINGS, self.documents)
         self.epochs = count(1)
         self._expired = []
@@ -65,7 +67,7 @@ class _Servers:
         return MongoCheckpointStore(self.documents, collection="", stream_of=lambda _: "cs")
 
     def expire(self):
-        """Let all events expire, and the markers of released collections."""
+        """Let all events expire. The markers of released collections expire by themselves."""
         self._expired += self.stream.events
         self.stream.expire()
 
@@ -86,8 +88,7 @@ class _Servers:
 
     @property
     def markers(self):
-        markers = (it for it in self.stream.messages if "_position" in it.subject)
-        return {it.collection for it in markers} - {RETIREMENT_MARKER}
+        return {it.marked for it in self.stream.messages} - {None, f"$released.{DATABASE}"}
 
     @asynccontextmanager
     async def instance(self):
@@ -125,19 +126,21 @@ class _Instance:
         self.is_stalled = AsyncBool(False)
         self.steps_left = math.inf
         """The number of steps until the instance stalls. Each call to a server is two steps."""
-        store, self._source, stream = (
-            _Stalling(it, self._stall) for it in (servers.store(), servers.source, servers.stream)
+        store, self._source = (
+            _Stalling(it, self._stall) for it in (servers.store(), servers.source)
         )
         with patch.object(KvBuckets, "empty", servers.empty_bucket):
             self._process = SingleInstance(
                 _SETTINGS,
                 checkpoints=servers.documents,
-                streams={"cs": stream},
+                nats=servers.nats,
                 source=self._source,
                 store=store,
                 epoch=next(servers.epochs),
             )
         self.run = self._process.run
+        self.driver = self._process.builder.streams["cs"]
+        self._stall_at_messages(self._process.session)
 
     @property
     def lanes(self):
@@ -158,6 +161,16 @@ class _Instance:
 
         (stream,) = (it for it in self._source.streams if not it.is_closed and not it.collections)
         stream.next_reply = no_reply
+
+    def _stall_at_messages(self, session):
+        """Make a step of each read or write of messages, but not of other requests to NATS."""
+        stalling = _Stalling(session, self._stall)
+        poll, store = session.request, stalling.request
+
+        def request(subject, *args, **kwargs):
+            return (poll if subject.startswith("$JS.API.") else store)(subject, *args, **kwargs)
+
+        session.request, session.request_all = request, stalling.request_all
 
     async def _stall(self):
         self.steps_left -= 1
@@ -323,11 +336,11 @@ async def test_a_dropped_collection_keeps_its_lane_until_all_its_events_are_publ
     servers = _Servers()
     async with servers.instance() as instance:
         await trio.sleep(1)
-        servers.stream.refused = lambda _: True
+        servers.nats.rejects = lambda _: True
         await _live_and_drop(servers)
         await trio.sleep(_SETTLED_S)
         assert instance.lanes == {"tenant_1"}
-        servers.stream.refused = lambda _: False
+        servers.nats.rejects = lambda _: False
         await trio.sleep(_SETTLED_S)
         assert instance.lanes == set()
     servers.assert_exact("tenant_1")
@@ -357,13 +370,13 @@ async def test_events_lost_by_the_stream_are_republished_before_a_dropped_collec
         servers.assert_exact("tenant_1")
         servers.stream.restore(backup)  # behind another server, so the lane doesn't notice yet
         await trio.sleep(_SETTLED_S)
-        servers.stream.suspect_data_loss()
+        instance.driver.suspect_data_loss()
         await trio.sleep(_SETTLED_S)
         servers.assert_exact("tenant_1")
         assert instance.lanes == set()
 
 
-@pytest.mark.parametrize("remove", [FakeStream.purge, FakeStream.evict])
+@pytest.mark.parametrize("remove", [StreamContents.purge, StreamContents.evict])
 @virtual_time
 async def test_purged_or_evicted_messages_do_not_delay_the_cleanup_of_a_dropped_collection(remove):
     """A dropped collection's lane is removed even if a purge or retention deleted its messages.
@@ -392,7 +405,7 @@ async def test_a_collection_that_is_recreated_and_dropped_again_during_its_clean
 
     async def empty_bucket(*_):
         if next(checks) == 0:
-            servers.stream.refused = lambda _: True
+            servers.nats.rejects = lambda _: True
             await _live_and_drop(servers)
             await trio.sleep(5)
         return True
@@ -402,7 +415,7 @@ async def test_a_collection_that_is_recreated_and_dropped_again_during_its_clean
         await trio.sleep(1)
         await _live_and_drop(servers)
         await trio.sleep(_SETTLED_S)
-        servers.stream.refused = lambda _: False
+        servers.nats.rejects = lambda _: False
         await trio.sleep(_SETTLED_S)
     assert len(servers.source.tokens("tenant_1")) == 6
     servers.assert_exact("tenant_1")
@@ -463,12 +476,9 @@ async def _may_release(*, marker, before):
     """Return whether a collection whose last event is 5 may be released at event `before`."""
     servers, namespace = _Servers(), ns("tenant_1")
     store = servers.store()
-    await servers.stream.ensure()
-    fence = await servers.stream.publish(
-        Batch(collection="tenant_1", marker=marker, expected_seq=0)
-    )
+    fence = await servers.nats.publish(Batch(collection="tenant_1", marker=marker, expected_seq=0))
     await store.save(namespace, idle(5, 9, stream_seq=fence))
-    drivers = {"oplog": servers.source, "store": store, "stream": servers.stream}
+    drivers = {"oplog": servers.source, "store": store, "nats": servers.nats}
     discovery = discover(_SETTINGS.selections.searched(DATABASE), (), **drivers)
     finished, error = await discovery.retirer.finished({namespace: token(2)}, before=token(before))
     assert error is None
@@ -550,9 +560,7 @@ async def test_a_marker_that_advances_during_the_cleanup_of_its_collection_is_re
         servers.source.insert("tenant_named", 1)
         marker = Marker(position=Position(token=servers.source.tokens("tenant_named")[-1]))
         fence = servers.stream.marker("tenant_1").stream_seq
-        await servers.stream.publish(
-            Batch(collection="tenant_1", marker=marker, expected_seq=fence)
-        )
+        await servers.nats.publish(Batch(collection="tenant_1", marker=marker, expected_seq=fence))
         servers.source.tick(seconds=10)
         await trio.sleep(2 * _SETTLED_S)
     servers.expire()
@@ -782,28 +790,21 @@ async def test_a_stale_owner_publishes_no_duplicates_after_a_dropped_collection_
     """
     servers, wakes_up = _Servers(), trio.Event()
 
-    class StallingStream:
-        async def publish(self, batch):
-            await wakes_up.wait()
-            return await servers.stream.publish(batch)
-
-        def __getattr__(self, name):
-            return getattr(servers.stream, name)
-
     async with servers.instance():
         await trio.sleep(1)
         servers.source.insert("tenant_1", 3)
-        servers.stream.disconnect()
+        servers.nats.disconnect()
         await trio.sleep(1)
-    servers.stream.connect()
+    servers.nats.connect()
     store = servers.store()
     world = SimpleNamespace(
         source=servers.source,
         checkpoints=servers.documents,
         store=store,
-        streams={"cs": StallingStream()},
+        nats=servers.nats,
     )
     stale = Process(world, "tenant_1", epoch=1, settings=LaneSettings(_SETTINGS, None))
+    stale.before_publish = lambda _: wakes_up.wait()
     async with run_and_cancelling(stale.run):
         await trio.sleep(1)
         async with servers.instance():

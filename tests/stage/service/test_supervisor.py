@@ -4,8 +4,9 @@ from collections import Counter
 
 import pytest
 import trio
-from tests.fakes.faults import Script
+from tests.fakes.faults import Script, one_millisecond
 from tests.fakes.lane_settings import settings_for
+from tests.fakes.nats_session import NO_LEADER, Rejected
 from tests.fakes.source import FakeSource
 from tests.fakes.values import ns
 from tests.fakes.virtual_time import virtual_time
@@ -15,9 +16,7 @@ from mnc.concurrency.fan_out import _AT_ONCE
 from mnc.config.change_streams import CaptureOptions
 from mnc.errors import (
     CheckpointUnavailableError,
-    DuplicateInBatchError,
     EventTooLargeError,
-    NatsRefusedError,
     NatsUnavailableError,
     NotOwnerError,
     PositionLostError,
@@ -68,7 +67,7 @@ async def test_a_restarting_lane_still_reports_the_error_that_stopped_it():
     async with Process(world, "users") as process:
         await trio.sleep(1)
         world.source.reply_faults = Script(_AWAY)
-        world.stream.disconnect()
+        world.nats.disconnect()
         await trio.sleep(60)
         assert process.lanes["users"].state == Starting(after=_AWAY)
 
@@ -97,7 +96,7 @@ async def test_an_outage_during_startup_makes_the_waiting_lanes_back_off_without
 
     world.store.load_with_requests = fail_from
     async with Process(world, *names) as process:
-        await trio.sleep(0.04)
+        await trio.sleep(0.06)  # just before the first retry
         assert failing < loads <= failing + 2 * _AT_ONCE
         states = Counter(type(lane.state) for lane in process.lanes.values())
         assert states == Counter({Capturing: failing, Restarting: 100 - failing})
@@ -267,8 +266,8 @@ async def test_lanes_switch_change_streams_when_their_capture_options_change():
 
 @pytest.mark.parametrize(
     ("error", "most"),
-    [(NatsUnavailableError("no leader"), 90), (NatsRefusedError("too old"), 12)],
-    ids=lambda it: getattr(it, "kind", ""),
+    [(NO_LEADER, 90), (Rejected(10039, "JetStream not enabled for account"), 12)],
+    ids=["unavailable", "rejected"],
 )
 @virtual_time
 async def test_no_lane_reads_from_mongodb_until_the_nats_stream_can_be_created(error, most):
@@ -281,13 +280,13 @@ async def test_no_lane_reads_from_mongodb_until_the_nats_stream_can_be_created(e
         tries += 1
         return error
 
-    world.stream.ensure_faults = fail
+    world.nats.api_faults = fail
     async with Process(world, *_NAMES) as process:
         await trio.sleep(60)
         assert 3 <= tries <= most
         assert world.source.streams == []
         assert {type(lane.state) for lane in process.lanes.values()} == {Restarting}
-        world.stream.ensure_faults = Script()
+        world.nats.api_faults = Script()
         await trio.sleep(31)
         assert process.is_ready
 
@@ -327,13 +326,13 @@ async def test_an_instance_stays_unready_during_slow_restarts_of_a_failing_lane(
     async with Process(world, "users") as process:
         await trio.sleep(10)
         assert process.is_ready
-        world.stream.publish_faults = lambda: DuplicateInBatchError("duplicate")
+        world.nats.publish_faults = lambda: Rejected(10201, "batch contains duplicate message id")
         world.write("users")
         await trio.sleep(10)
         for _ in range(600):
             assert not process.is_ready
             await trio.sleep(0.1)
-        world.stream.publish_faults = Script()
+        world.nats.publish_faults = Script()
         await trio.sleep(60)
         assert process.is_ready
         assert world.is_exact("users")
@@ -351,7 +350,7 @@ async def test_a_lane_whose_position_has_left_the_oplog_skips_ahead_if_that_is_a
     world.source.write("users")
     world.source.forget()
     marker = world.marker("movies")
-    await world.stream.publish(
+    await world.nats.publish(
         Batch(
             events=(),
             collection="movies",
@@ -479,6 +478,7 @@ async def test_starting_lanes_reopen_the_shared_change_stream_less_often_if_ther
     stream. Every reopening rereads the backlog, so a backlog calls for fewer groups.
     """
     world, names = World(latency=lambda: 0.02), [f"c{number}" for number in range(1000)]
+    world.nats.latency = one_millisecond  # only MongoDB is slow
     async with Process(world, *names):
         await trio.sleep(30)
     world.write(*names, count=backlog)

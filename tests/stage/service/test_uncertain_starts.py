@@ -6,7 +6,6 @@ import pytest
 import trio
 from structlog.testing import capture_logs
 from tests.fakes.checkpoint_collection import FakeCheckpointCollection
-from tests.fakes.stream_view import StreamView
 from tests.fakes.values import ns
 from tests.fakes.virtual_time import unix_time, virtual_time
 from tests.stage.operator.connector import Servers
@@ -37,11 +36,7 @@ class _Site(Servers):
 
     def instance(self, watched, **others):
         settings = watching(*watched.split(","), **others)
-        streams = {
-            name: StreamView(it, settings.subjects_of(name), account=self.streams)
-            for name, it in self.streams.items()
-        }
-        return SingleInstance(settings, checkpoints=self.checkpoints, streams=streams)
+        return SingleInstance(settings, checkpoints=self.checkpoints, nats=self.nats)
 
     async def wait(self, seconds):
         for _ in range(seconds):
@@ -245,7 +240,7 @@ async def test_a_loss_that_two_instances_record_at_once_is_shown_once(site):
 @pytest.mark.parametrize("is_used", [False, True])
 @virtual_time
 async def test_a_first_start_on_an_operators_stream_raises_no_alert(site, is_used):
-    await site.stream.ensure()
+    await site.nats.driver().ensure()
     if is_used:
         site.stream.publish_foreign("cs.greetings", {}, b"hello")
     assert await site.serve("users,o*,crm.*") == []
@@ -275,9 +270,13 @@ async def test_a_forbidden_stream_doesnt_hold_up_the_first_start_of_another(site
     async def refuse():
         raise NatsRefusedError("no permission")
 
-    site.streams["reports"].history = refuse
     section = {"match": "orders", "nats_stream_name": "reports"}
-    await site.serve("users,orders", write=["users"], collections=[section])
+    instance = site.instance("users,orders", collections=[section])
+    instance.builder.streams["reports"].history = refuse
+    async with instance.running():
+        await site.wait(1)
+        site.source.write("users")
+        await site.wait(4)
     assert len(site.stream.events) == 1
 
 
@@ -304,10 +303,12 @@ async def test_a_wider_glob_that_was_removed_long_ago_raises_no_alert(site):
 async def test_a_released_and_recreated_collection_raises_no_alert(site, has_marker):
     await site.serve("u*", write=["users"])
     site.source.drop("users")
-    await site.serve("u*", seconds=45)
-    assert ns("users") not in site.checkpoints.saved()
+    async with site.instance("u*").running():
+        while ns("users") in site.checkpoints.saved():
+            await site.wait(1)
     if not has_marker:
-        site.stream.expire_markers(ttl_s=0)
+        await site.wait(10)
+    assert (site.stream.marker("users") is not None) == has_marker
     site.source.write("users")
     assert await site.serve("u*") == []
 

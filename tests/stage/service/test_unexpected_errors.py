@@ -2,6 +2,7 @@
 
 from contextlib import contextmanager
 from itertools import pairwise
+from unittest.mock import patch
 
 import pytest
 import trio
@@ -12,6 +13,7 @@ from tests.stage.process import Process, World
 
 from mnc.backoff import keep_running
 from mnc.lifecycle import Capturing
+from mnc.nats.writers import CollectionWriter
 
 pytestmark = pytest.mark.usefixtures("injected_bugs")
 
@@ -36,9 +38,8 @@ def _broken(owner, name, concerns):
             raise _UnforeseenError
         return method(*args, **kwargs)
 
-    setattr(owner, name, fail)
-    yield
-    setattr(owner, name, method)
+    with patch.object(owner, name, fail):
+        yield
 
 
 @contextmanager
@@ -60,20 +61,20 @@ def _is_users(namespace, *_, **__):
     return namespace.collection == "users"
 
 
-def _has_users(batch):
+def _has_users(_writer, batch):
     return batch.collection == "users" and batch.events
 
 
 @pytest.mark.parametrize(
     "broken",
     [
-        lambda world, _: _broken(world.stream, "read_position", "users".__eq__),
+        lambda *_: _broken(CollectionWriter, "read_position", lambda it: it.collection == "users"),
         lambda world, _: _broken(world.store, "load_with_requests", _is_users),
         lambda world, _: _unanswerable(world),
         lambda world, _: _broken(world.source, "open", lambda opened, **_: ns("users") in opened),
         lambda world, _: _unreadable(world.source),
         lambda _, settings: _broken(settings, "encode", lambda _, it: _is_users(it)),
-        lambda world, _: _broken(world.stream, "publish", _has_users),
+        lambda *_: _broken(CollectionWriter, "publish", _has_users),
     ],
     ids=[
         "find the marker",

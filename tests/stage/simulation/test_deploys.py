@@ -71,7 +71,8 @@ async def test_publishing_continues_if_any_instance_crashes_during_the_handover(
     """Every step of the handover leaves a majority that survives one crash."""
     steps = deploy_with(_crash, random.Random(seed))
     async with running_cluster(Setup()) as world:
-        assert await _longest_pause_s(world, [*steps, Sleep(9)]) < 3, steps
+        # After ten seconds, the leader removes a crashed old instance, and collections move again.
+        assert await _longest_pause_s(world, [*steps, Sleep(11)]) < 3, steps
 
 
 @pytest.mark.parametrize(

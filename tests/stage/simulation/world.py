@@ -13,7 +13,6 @@ from tests.fakes.checkpoint_collection import FakeCheckpointCollection
 from tests.fakes.drivers import fake_mongo_drivers
 from tests.fakes.faults import in_thread, one_millisecond
 from tests.fakes.group_register import FakeGroupRegister
-from tests.fakes.jetstream import Stream
 from tests.fakes.mongo_connection import FakeMongoConnection
 from tests.fakes.nats_server import FakeNatsServer
 from tests.fakes.nats_session import FakeSession
@@ -102,7 +101,7 @@ class World:
         config = new_config("cs", setup.settings.subjects_of("cs").stored).fields
         # Without a duplicate window, JetStream can't hide a duplicate.
         config |= {"max_age": setup.max_age_s * 10**9, "duplicate_window": 0}
-        self.stream = self.nats.jetstream.streams["cs"] = Stream(config, unix_time)
+        self.stream = self.nats.jetstream.create(config)
         self.lost = []
         """The acknowledged messages that the stream has lost."""
         self.last_sent = AsyncValue(None)

@@ -19,7 +19,7 @@ async def running(world, *watched, **settings):
     instance = SingleInstance(
         watching(*watched or ["users"], **settings),
         checkpoints=world.checkpoints,
-        streams=world.streams,
+        nats=world.nats,
     )
     async with run_and_cancelling(keep_time), run_and_cancelling(instance.run):
         await trio.sleep(2)

@@ -112,14 +112,14 @@ async def test_an_idle_collection_raises_the_oplog_alarm_only_when_an_unpublishe
         world.write("users")
         world.source.tick(seconds=48 * _HOUR)
         await trio.sleep(60)
-        world.stream.disconnect()
+        world.nats.disconnect()
         world.write("users")
         await trio.sleep(120)
         assert codes(instance) == ["publish_failing"]
         world.source.tick(seconds=200 * _HOUR)
         await trio.sleep(60)
         assert codes(instance) == ["publish_failing", "oplog_ending"]
-        world.stream.connect()
+        world.nats.connect()
         await trio.sleep(20)
         assert codes(instance) == []
 
