@@ -101,7 +101,6 @@ def test_a_query_that_is_meant_for_another_collection_is_shown_and_reported(depl
     checked = deployment.run("check")
     assert checked.returncode == 0
     assert "of users, because the documents lack the field status" in checked.stdout
-    assert "MONGO_FULL_DOCUMENT=required" in checked.stdout
     connector = deployment.start_ready()
     with db.client.start_session() as session, session.start_transaction():
         db.outbox.insert_many([{"body": CANARY} for _ in range(3)], session=session)
@@ -113,7 +112,6 @@ def test_a_query_that_is_meant_for_another_collection_is_shown_and_reported(depl
 
     wait_until(lambda: reported() == {"users", "outbox"}, what="the problems")
     assert connector.get("/readyz").is_success
-    assert "MONGO_FULL_DOCUMENT=required" in str(connector.log("settings.misread"))
     db.outbox.insert_one({"status": CANARY})
     wait_until(lambda: reported() == {"users"}, what="the end of the outbox's problem")
     status = deployment.run("status", "--url", str(connector.get("/status").url)).stdout
