@@ -11,7 +11,7 @@ import base64
 import json
 import math
 from bisect import bisect_left
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Mapping
 from datetime import UTC, datetime
 from functools import lru_cache
@@ -66,9 +66,12 @@ def matches(pattern, subject):
 
 
 def _matching(pattern, messages):
-    """Yield the messages that match a filter. The test of the prefix only saves time."""
-    prefix = pattern.partition("*")[0].removesuffix(">")
-    return (it for it in messages if it.subject.startswith(prefix) and matches(pattern, it.subject))
+    return (it for it in messages if matches(pattern, it.subject))
+
+
+def _group_of(subject):
+    """Return the first two tokens of a subject, which usually name a stream and a collection."""
+    return ".".join(subject.split(".", 2)[:2])
 
 
 def api_error(code, description, status=400):
@@ -149,7 +152,7 @@ class FakeJetStream:
             case "PURGE":
                 return {"success": True, "purged": stream.purge(body.get("filter", ">"))}
             case "MSG.DELETE":
-                stream.messages.remove(stream.find(seq=body["seq"]))
+                stream.remove(stream.find(seq=body["seq"]))
                 return {"success": True}
             case "DELETE":
                 del self.streams[stream.config["name"]]
@@ -188,6 +191,8 @@ class Stream:
         self._jetstream = jetstream
         self._clock = jetstream.clock
         self._messages = []
+        self._groups = defaultdict(list)
+        """The same messages by `_group_of`, so that a search among many collections is quick."""
         self._purged = {}
         """For each subject filter that was purged, the last sequence number at that time."""
         self._synced_seq = 0
@@ -219,35 +224,49 @@ class Stream:
     def messages(self):
         """The messages that the stream has now."""
         if (now_s := self._clock()) >= self._next_expiry_s:
-            self._messages = [it for it in self._messages if self._expiry_s(it) > now_s]
+            self._keep([it for it in self._messages if self._expiry_s(it) > now_s])
             self._next_expiry_s = min(map(self._expiry_s, self._messages), default=math.inf)
         return self._messages
 
     def last(self, subject):
-        return next(_matching(subject, reversed(self.messages)), None)
+        return next(_matching(subject, reversed(self._candidates(subject))), None)
+
+    def _candidates(self, pattern):
+        """Return messages among which are all that match a filter."""
+        messages, group = self.messages, _group_of(pattern)
+        return messages if "*" in group or ">" in group else self._groups[group]
+
+    def _keep(self, messages):
+        self._messages, self._groups = messages, defaultdict(list)
+        for message in messages:
+            self._groups[_group_of(message.subject)].append(message)
+
+    def remove(self, message):
+        for messages in self._messages, self._groups[_group_of(message.subject)]:
+            del messages[bisect_left(messages, message.stream_seq, key=attrgetter("stream_seq"))]
 
     def find(self, *, last_by_subj=None, next_by_subj=None, seq=0):
         """Return the message for a body of STREAM.MSG.GET."""
-        later = self.messages[bisect_left(self.messages, seq, key=attrgetter("stream_seq")) :]
+        later = (it for it in self._candidates(next_by_subj or ">") if it.stream_seq >= seq)
         if last_by_subj:
             found = self.last(last_by_subj)
         elif next_by_subj:
             found = next(_matching(next_by_subj, later), None)
         else:
-            found = next((it for it in later[:1] if it.stream_seq == seq), None)
+            found = next((it for it in later if it.stream_seq == seq), None)
         if found is None:
             raise _ApiError(10037, "no message found", 404)
         return found
 
     def purge(self, subject):
         before = self.messages
-        self._messages = [it for it in before if not matches(subject, it.subject)]
+        self._keep([it for it in before if not matches(subject, it.subject)])
         self._purged[subject] = self._synced_seq = self.last_seq
         return len(before) - len(self._messages)
 
     def lose_after(self, stream_seq):
         """Go back to the time when this was the last message, as after a power failure."""
-        stream_seq = max(stream_seq, self._synced_seq)
+        stream_seq = min(max(stream_seq, self._synced_seq), self.last_seq)
         self._replace([it for it in self.unpurged if it.stream_seq <= stream_seq], stream_seq)
 
     def restore(self, messages, last_seq):
@@ -256,7 +275,8 @@ class Stream:
         self._synced_seq = last_seq
 
     def _replace(self, messages, last_seq):
-        self.history, self._messages, self._ids, self._purged = [], [], {}, {}
+        self.history, self._ids, self._purged = [], {}, {}
+        self._keep([])
         for message in messages:
             self._append(message)
         self.last_seq = last_seq
@@ -321,11 +341,14 @@ class Stream:
                 raise _ApiError(10077, "maximum messages per subject exceeded", 503)
 
     def _append(self, message):
+        group = self._groups[_group_of(message.subject)]
         if message.headers.get("Nats-Rollup"):
-            self._messages = [it for it in self._messages if it.subject != message.subject]
+            for superseded in [it for it in group if it.subject == message.subject]:
+                self.remove(superseded)
         if "Nats-Msg-Id" in message.headers:
             self._ids[message.headers["Nats-Msg-Id"]] = message
         self._messages.append(message)
+        group.append(message)
         self.history.append(message)
         self._next_expiry_s = min(self._next_expiry_s, self._expiry_s(message))
 

@@ -4,9 +4,20 @@ The service survives an unexpected exception: it logs the error and retries. So 
 method would otherwise go unnoticed, and the test would pass without running the code behind it.
 """
 
+import gc
+
 import pytest
 
 from mnc.errors import UnexpectedError
+
+
+@pytest.fixture(autouse=True)
+def rare_garbage_collections():
+    """Collect as rarely as `mnc serve` does, which saves a tenth of a large test's CPU time."""
+    usual = gc.get_threshold()
+    gc.set_threshold(10_000, 10, 10)
+    yield
+    gc.set_threshold(*usual)
 
 
 @pytest.fixture
