@@ -2,8 +2,8 @@
 
 A rename onto a name is followed by a snapshot, to repair the consumers' copies. Nobody has a copy
 of a new name, which may well be the backup of an excluded collection. So that rename is a first
-watch (`Cause.FIRST_WATCH`). Events such as a rename or a drop don't make a name known, or a nightly
-backup would be published in its second night.
+watch (`Cause.FIRST_WATCH`). Events such as a rename, a drop or a delete don't make a name known, or
+a nightly backup would be published in its second night.
 
 The marker and the checkpoint record that a name is new, until the first batch with a document or a
 backfill. A record without that field counts as published. After a retirement, the retirement record

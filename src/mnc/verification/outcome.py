@@ -95,7 +95,11 @@ def _hints(
         )
     counts = counts - dead_letters
     if counts["missing"]:
-        yield "documents that predate the first start are only published by a snapshot"
+        yield (
+            "documents that predate the first start, or came with `$out` or a rename to a new "
+            "name, are only published by a snapshot; if the collection is a backup, exclude it "
+            "from MONGO_WATCH_COLLECTIONS instead"
+        )
     if counts["extra"] and "drop" not in own.operations:
         yield "a drop of the collection is not published, because MONGO_WATCH_OPERATIONS omits drop"
     if counts["extra"] and own.mongo_query != NO_QUERY:

@@ -27,7 +27,7 @@ async def _drop(world, *, pause_s):
 
 
 @pytest.mark.parametrize(
-    "between", ["nothing", "restart", "pause", "forget", "purge", "drop", "release"]
+    "between", ["nothing", "delete", "restart", "pause", "forget", "purge", "drop", "release"]
 )
 @virtual_time
 async def test_a_nightly_backup_is_never_published_by_default(between):
@@ -38,6 +38,8 @@ async def test_a_nightly_backup_is_never_published_by_default(between):
         assert await _out(world) == ["rename"]
         if between == "nothing":
             assert await _out(world) == ["rename"]
+        elif between == "delete":
+            world.source.write("backup", operation="delete")
         elif between == "pause":
             await requests.pause(ns("backup"))
             await trio.sleep(10)
