@@ -1,4 +1,4 @@
-"""Only the owner with the highest epoch can publish a collection, on fake and real streams."""
+"""Only the owner with the highest epoch can publish a collection, on real and fake servers."""
 
 import pytest
 import trio
@@ -57,9 +57,9 @@ class _Collection:
 
 
 @pytest.fixture
-async def collection(harness):
-    await harness.port.ensure()
-    return _Collection(harness)
+async def collection(in_memory):
+    await in_memory.port.ensure()
+    return _Collection(in_memory)
 
 
 async def _mark(harness, collection, reached):
@@ -73,6 +73,7 @@ async def _mark(harness, collection, reached):
     await harness.port.publish(batch)
 
 
+@on_fake_server_too
 async def test_a_new_owner_fences_out_the_old_owner_before_publishing_any_event(collection):
     """The new owner rewrites the marker on takeover, so the old owner's next batch fails."""
     old = await collection.owner(1)
@@ -86,6 +87,7 @@ async def test_a_new_owner_fences_out_the_old_owner_before_publishing_any_event(
     assert await collection.stored() == 1
 
 
+@on_fake_server_too
 async def test_an_old_owner_does_not_mistake_the_new_owners_batch_for_its_own(collection):
     """After a takeover, both owners send the same event, and the new owner's copy is stored.
 
@@ -100,6 +102,7 @@ async def test_an_old_owner_does_not_mistake_the_new_owners_batch_for_its_own(co
     assert await collection.stored() == 1
 
 
+@on_fake_server_too
 async def test_an_owner_with_an_older_epoch_cannot_reacquire_a_collection(collection):
     """A former owner that restarts its lane finds its successor's epoch in the marker, and fails.
 
@@ -114,6 +117,7 @@ async def test_an_owner_with_an_older_epoch_cannot_reacquire_a_collection(collec
     assert await collection.stored() == 1
 
 
+@on_fake_server_too
 async def test_an_owner_that_restarts_with_the_same_epoch_writes_no_new_marker(collection):
     """A starting owner claims a collection by writing its epoch into the marker, but only once.
 
@@ -125,6 +129,7 @@ async def test_an_owner_that_restarts_with_the_same_epoch_writes_no_new_marker(c
 
 
 @pytest.mark.parametrize(("before", "after"), [(5, 0), (0, 1), (0, 5)])
+@on_fake_server_too
 async def test_a_single_instance_and_a_cluster_take_over_from_each_other(collection, before, after):
     """A deployment can switch between one instance and a cluster, and the old owner is fenced out.
 

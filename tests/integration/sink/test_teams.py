@@ -84,7 +84,8 @@ def test_a_mailer_an_audit_log_a_bucket_a_table_and_a_backfill_coexist(
     for stream in ("cs", "audit"):
         assert not shop.payload(stream, f"{stream}.orders.read.*")
     for connector in shop.connectors:
-        assert not re.search("changes_uncertain|cut_off|bucket_out", connector.get("/status").text)
+        status = connector.get("/status").text
+        assert not re.search("changes_uncertain|cut_off|bucket_out", status), status
 
     rival = _variables("copies") | {"NATS_STREAM_NAME": "rival", "RAFT_CLUSTER_NAME": "rival"}
     rival["MONGO_RESUME_TOKENS_COLLECTION"] = "rival"
