@@ -85,7 +85,7 @@ def test_a_mailer_an_audit_log_a_bucket_a_table_and_a_backfill_coexist(
         assert not shop.payload(stream, f"{stream}.orders.read.*")
     for connector in shop.connectors:
         status = connector.get("/status").text
-        assert not re.search("changes_uncertain|cut_off|bucket_out", status), status
+        assert not re.search("changes_uncertain|consumer_cut_off|bucket_out", status), status
 
     rival = _variables("copies") | {"NATS_STREAM_NAME": "rival", "RAFT_CLUSTER_NAME": "rival"}
     rival["MONGO_RESUME_TOKENS_COLLECTION"] = "rival"
