@@ -90,6 +90,7 @@ def test_readiness_shows_the_repair_command_if_mnc_may_not_repair_a_stalled_buck
     assert "bob" in bucket_keys(cluster.url, "users")
 
 
+@pytest.mark.nightly
 @pytest.mark.short_timers("buckets", "retries")
 def test_readiness_advises_a_nats_restart_for_a_stalled_bucket_with_one_replica(
     deploy, start_own_nats

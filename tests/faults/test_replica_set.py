@@ -376,7 +376,7 @@ def test_mnc_waits_if_the_only_member_that_matches_its_read_preference_lags(clus
 
 @pytest.mark.parametrize(
     ("images", "is_synced_before"),
-    [("required", False), ("whenAvailable", True), *variants(("whenAvailable", False))],
+    [("whenAvailable", True), *variants(("required", False), ("whenAvailable", False))],
 )
 def test_pre_images_that_a_resynced_primary_lacks_are_read_from_other_members(
     cluster, deploy, images, is_synced_before

@@ -24,6 +24,7 @@ from tests.stored.installation import COLLECTIONS, DATABASE, STREAM, TIMEOUT_S, 
 from tests.support.jetstream import read_messages
 from tests.support.released import LAST_RELEASE
 from tests.support.sinks import SINK, postgres
+from tests.support.soak import variants
 from tests.support.waiting import wait_until
 
 __all__ = ["postgres"]
@@ -31,6 +32,9 @@ __all__ = ["postgres"]
 pytestmark = pytest.mark.slow
 
 _NAMES = sorted(it.name for it in FIXTURES.iterdir())
+
+_BETWEEN = [name for name in _NAMES if name[0].isdigit()][1:-1]
+"""The releases after the first and before the last."""
 _OPERATIONS = {"i": "insert", "u": "update", "d": "delete"}
 _OF_STOPPED_WORKERS = {"consumer_stopped", "consumer_cut_off"}
 
@@ -47,7 +51,7 @@ def test_the_last_release_has_a_fixture():
     assert any(LAST_RELEASE in command.split() for command in commands)
 
 
-@pytest.mark.parametrize("name", _NAMES)
+@pytest.mark.parametrize("name", [*sorted({*_NAMES} - {*_BETWEEN}), *variants(*_BETWEEN)])
 def test_an_installation_continues_from_what_an_earlier_version_stored(name, tmp_path, postgres):
     """No change is lost or published twice, and all unfinished work is completed."""
     fixture = FIXTURES / name

@@ -69,7 +69,12 @@ def unlinked(start_own_nats):
     return UnlinkedStream(start_own_nats)
 
 
-@pytest.fixture(params=[pytest.param(it, marks=pytest.mark.nats) for it in ("linked", "unlinked")])
+@pytest.fixture(
+    params=[
+        pytest.param("linked", marks=pytest.mark.nats),
+        pytest.param("unlinked", marks=[pytest.mark.nats, pytest.mark.nightly]),
+    ]
+)
 def stream(request):
     return request.getfixturevalue(request.param)
 

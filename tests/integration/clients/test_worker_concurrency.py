@@ -26,7 +26,11 @@ __all__ = [
 
 _PARALLEL, _BATCHES = {"concurrency": 8}, {"concurrency": 4, "batchSize": 10}
 _WINDOWS = [pytest.param(_PARALLEL, id="concurrency"), pytest.param(_BATCHES, id="batches")]
-_ALL = [pytest.param({}, id="serial"), *_WINDOWS]
+_ALL = [
+    pytest.param({}, id="serial"),
+    pytest.param(_PARALLEL, id="concurrency", marks=pytest.mark.nightly),
+    pytest.param(_BATCHES, id="batches"),
+]
 _PATIENT = {"ackWaitMs": 30_000}
 """For tests that allow no redelivery, which a stall of a few seconds would cause."""
 _PARTITIONED = "{stream}.{collection}.{operation}.{partition:4}"
@@ -77,7 +81,7 @@ def test_a_failing_change_blocks_only_its_own_document_until_the_workers_buffer_
     services.expect([*range(6), *["bad"] * 5]).reach_log("message 2 .* was skipped")
 
 
-@pytest.mark.parametrize("concurrency", [1, 4])
+@pytest.mark.parametrize("concurrency", [4, *variants(1)])
 def test_only_the_failing_change_of_a_failed_batch_is_skipped(concurrency, unlinked, serve):
     """A worker passes its handler 16 changes at a time, and one change makes the whole call fail.
 

@@ -205,7 +205,7 @@ def _keys(service):
     return {it["key"] for it in service.steps("handled")}
 
 
-@pytest.mark.parametrize("former", ["{partition:4}", "{partition:4:kye}"])
+@pytest.mark.parametrize("former", ["{partition:4}", *variants("{partition:4:kye}")])
 def test_messages_from_before_the_present_key_are_not_overtaken(former, start_stream, serve):
     """Their subjects look right, but they were partitioned by document, or by a misspelt field."""
     stream = start_stream(**_OUTBOX, NATS_SUBJECT="{stream}.{collection}." + former)
