@@ -11,7 +11,7 @@ from tests.stage.capture.reading import Reading
 from tests.support.soak import seeds
 from trio_util import run_and_cancelling
 
-from mnc.capture.demultiplex import FIRST_BATCH_SIZE
+from mnc.capture.demultiplex import FIRST_BATCH_SIZE, MAX_BATCH_SIZE
 from mnc.errors import SourceUnavailableError
 
 
@@ -84,6 +84,18 @@ async def test_a_backlog_over_many_collections_is_stored_in_few_batches(budget_b
     assert lanes.stored == lanes.written
     assert 4500 / len(lanes.batches) >= least_events
     assert not any(it.waited_s for it in lanes.reading.observers.values())
+
+
+@pytest.mark.parametrize(("collections", "grows"), [(300, True), (16, False)])
+@virtual_time
+async def test_only_a_backlog_over_many_collections_is_read_in_larger_replies(collections, grows):
+    lanes = _Lanes(collections, events=3000)
+    replies = []
+    async with lanes.running():
+        while (captured := lanes.captured) < 3000:
+            await lanes.until_captured(captured + 1)
+            replies.append(lanes.captured - captured)
+    assert (max(replies) > MAX_BATCH_SIZE) == grows
 
 
 @virtual_time

@@ -19,10 +19,11 @@ def _reply(events, each_bytes=1000, **costs):
     )
 
 
-def _in_backlog(*, each_bytes=1000, max_bytes=8 * _MIB, least_bytes=0, **costs):
+def _in_backlog(*, each_bytes=1000, max_bytes=8 * _MIB, least_bytes=0, is_scattered=False, **costs):
     pace = Pace(least_bytes=least_bytes)
     for _ in range(10):
-        pace.note(_reply(pace.batch_size, each_bytes, **costs), max_bytes=max_bytes)
+        reply = _reply(pace.batch_size, each_bytes, **costs)
+        pace.note(reply, max_bytes=max_bytes, is_scattered=is_scattered)
     return pace
 
 
@@ -55,6 +56,13 @@ def test_a_minimum_reply_size_raises_the_batch_size_within_the_byte_budget():
 def test_change_stream_replies_stay_small_when_latency_is_low():
     """With a 2 ms round trip to MongoDB, a larger `batchSize` would only use more memory."""
     assert _in_backlog(round_trip_s=0.002).batch_size == REPLY_TARGET_BYTES // 1000
+
+
+@pytest.mark.parametrize("max_bytes", [_MIB, 8 * _MIB])
+def test_replies_grow_within_the_budget_in_a_backlog_over_many_collections(max_bytes):
+    """Each collection in a reply has a fixed cost, so a reply should have several of its events."""
+    pace = _in_backlog(is_scattered=True, max_bytes=max_bytes)
+    assert pace.batch_size == min(max_bytes, 6 * _MIB) // 1000
 
 
 @pytest.mark.parametrize("each_bytes", [100, 1000])
