@@ -7,6 +7,7 @@ import pytest
 import trio
 from tests.support.nats_cluster import NODES, NatsCluster
 from tests.support.servers import OLD_SERVERS
+from tests.support.soak import variants
 
 from mnc.config import Retention
 from mnc.encode.subject import StreamSubjects
@@ -200,7 +201,7 @@ async def _start_cluster(start_own_nats):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("replicas", [3, 1])
+@pytest.mark.parametrize("replicas", [3, *variants(1)])
 async def test_a_replicated_stream_shares_its_storage_with_the_payload_bucket(
     start_own_nats, replicas
 ):

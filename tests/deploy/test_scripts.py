@@ -74,7 +74,8 @@ def test_scripts_are_executable_and_pass_shellcheck(path):
     ("failing", "code"), [("nothing", 0), (".ci/tools", 1), (".scripts/sanitize", 1)]
 )
 def test_ci_runs_every_step_and_fails_if_any_step_fails(tmp_path, failing, code):
-    steps = re.findall(r"^step (.*)", (ROOT / ".ci" / "run").read_text(), re.MULTILINE)
+    text = (ROOT / ".ci" / "run").read_text()
+    steps = re.findall(r"^step (.*?)(?: >.*)?$", text, re.MULTILINE)
     for name in {it.split()[0] for it in steps}:
         (tmp_path / name).parent.mkdir(exist_ok=True)
         command = "false" if name == failing else 'test "$MNC_REQUIRE_TOOLS" = 1'
@@ -84,7 +85,8 @@ def test_ci_runs_every_step_and_fails_if_any_step_fails(tmp_path, failing, code)
     environ = {"PATH": os.environ["PATH"]}
     done = subprocess.run([script], env=environ, capture_output=True, text=True, check=False)
     summary = re.findall(r"\d:\d\d +(ok|FAILED) +(.*)", done.stdout.rpartition("\n\n")[2])
-    assert summary == [("FAILED" if it.startswith(failing) else "ok", it) for it in steps]
+    expected = [("FAILED" if it.startswith(failing) else "ok", it) for it in steps]
+    assert sorted(summary) == sorted(expected)  # two steps run side by side
     assert done.returncode == code
 
 

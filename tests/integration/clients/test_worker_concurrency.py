@@ -98,7 +98,9 @@ def test_only_the_failing_change_of_a_failed_batch_is_skipped(concurrency, unlin
         assert concurrency > 1 or ends == list(range(40)), each.name
 
 
-@pytest.mark.parametrize("options", _WINDOWS)
+@pytest.mark.parametrize(
+    "options", [*variants(_PARALLEL), _BATCHES], ids=["concurrency", "batches"]
+)
 def test_changes_stay_in_order_when_a_worker_replica_is_stopped_killed_or_frozen(
     options, start_stream, serve, tmp_path
 ):

@@ -5,6 +5,7 @@ import time
 import pytest
 from tests.conformance.services import serve, start_stream, worker_permissions
 from tests.conformance.streams import LinkedStream
+from tests.support.soak import variants
 
 from mnc.nats.read.durable_consumers import ListedConsumer
 from mnc.workers.report import NOTE, Report
@@ -58,7 +59,9 @@ def _skip(stream, service, *options):
     return stream.deployment.run("workers", "skip", service.name, "--yes", *options)
 
 
-@pytest.mark.parametrize("options", [{}, {"concurrency": 4, "window": 6}], ids=["serial", "window"])
+@pytest.mark.parametrize(
+    "options", [*variants({}), {"concurrency": 4, "window": 6}], ids=["serial", "window"]
+)
 def test_one_skip_takes_a_documents_changes_up_to_its_correction(serve, start_stream, options):
     """Most of them aren't even delivered yet. The string "7" is another document."""
     stream = start_stream()

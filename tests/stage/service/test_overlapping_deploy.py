@@ -5,6 +5,7 @@ import trio
 from tests.fakes.virtual_time import virtual_time
 from tests.stage.process import World
 from tests.stage.service.health.running import running
+from tests.support.soak import variants
 
 _OLD = {"mongo_snapshot": "when_needed"}
 _NEW = _OLD | {"mongo_exclude_fields": "written"}
@@ -17,8 +18,8 @@ def _exposed(world):
     return sum(b"written" in payload for payload in latest.values())
 
 
-@pytest.mark.parametrize("writes", range(1, 7))
-@pytest.mark.parametrize("pause_s", [0.3, 4])
+@pytest.mark.parametrize("writes", [1, 2, 3, *variants(4, 5, 6)])
+@pytest.mark.parametrize("pause_s", [0.3, *variants(4)])
 @virtual_time
 async def test_no_copy_keeps_the_field_although_nothing_changes_after_the_deploy(writes, pause_s):
     world = World()

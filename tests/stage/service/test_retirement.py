@@ -870,7 +870,7 @@ _PARTS = 3
 @pytest.mark.parametrize("stride", [3, pytest.param(1, marks=SOAK)])
 @pytest.mark.parametrize(
     ("is_killed", "recreates", "first"),
-    [(True, False, 1), *variants((False, False, 2)), (False, True, 3)],
+    [*variants((True, False, 1), (False, False, 2)), (False, True, 3)],
 )
 def test_the_cleanup_of_a_dropped_collection_survives_a_crash_or_stall_at_any_step(
     is_killed, recreates, first, stride, part
