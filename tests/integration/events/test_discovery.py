@@ -26,6 +26,7 @@ def _write(deployment, names):
 
 
 @pytest.mark.sample
+@pytest.mark.short_timers("no releases")  # the dropped collections keep their lanes and checkpoints
 def test_no_write_to_a_new_collection_is_lost(deploy):
     """Matching collections are created before mnc starts, while it runs, and while it is down."""
     deployment = deploy(collections=_names(1, 12), MONGO_WATCH_COLLECTIONS=_GLOBS)

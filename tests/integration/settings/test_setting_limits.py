@@ -117,7 +117,7 @@ def test_snapshots_work_with_unusual_collection_names(deploy, start_own_nats):
         MONGO_URI=uri,
         MONGO_WATCH_COLLECTIONS=json.dumps([f"{database.name}.{name}" for name in names]),
     )
-    events = wait_for_events(deployment, len(names))
+    events = wait_for_events(deployment, 3 * len(names))  # snapshotBegin, read and snapshotEnd
     assert {json.loads(event.payload)["ns"]["coll"] for event in events} == set(names)
     assert connector.terminate() == 0
     deployment.client.drop_database(database)
