@@ -30,8 +30,7 @@ def test_each_suite_that_ci_only_samples_runs_in_full_every_night():
 
     Without the nightly run, some tests would never run against some server versions.
     """
-    text = (ROOT / ".ci" / "run").read_text()
-    steps = re.findall(r"^step (.* --sample \S+ \S+)", text, re.MULTILINE)
+    steps = re.findall(r"^step (.* --sample.*)", (ROOT / ".ci" / "run").read_text(), re.MULTILINE)
     servers = _WORKFLOW["jobs"]["servers"]["strategy"]["matrix"]["server"]
     sampled = {it.replace(" --sample", "") for it in steps} | {
         f".ci/test_on {it}" for it in servers
