@@ -121,7 +121,9 @@ class Deployment:
         assert self.oracle.count_dead_letters() == dead_letters
         for collection in self.collections:
             marker, document = self.marker_token(collection), self.checkpoint_document(collection)
-            assert marker is None or ResumeToken(document["token"]) >= ResumeToken(marker)
+            assert marker is None or ResumeToken(document["token"]) >= ResumeToken(marker), (
+                f"the checkpoint {document} is behind the marker at {marker}"
+            )
 
     def _have_lanes(self, running):
         """Return whether each collection has a lane in one of the `running` connectors."""

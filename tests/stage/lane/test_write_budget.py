@@ -126,6 +126,21 @@ async def test_pausing_a_collection_saves_its_deferred_checkpoint():
 
 
 @pytest.mark.usefixtures("no_turns")
+@pytest.mark.parametrize("ending", ["shutdown", "handover", "pause"])
+@virtual_time
+async def test_a_lane_that_ends_without_a_failure_waits_for_a_slow_checkpoint(ending):
+    """An operator may delete the stream next, and then only the checkpoint prevents duplicates."""
+    world = World()
+    async with _with_deferred_checkpoint(world) as process:
+        if ending == "handover":
+            process.assign()
+        elif ending == "pause":
+            await process.ask("users", pause="pause")
+        world.checkpoints.latency = lambda: 4.5
+    assert not _lags(world)
+
+
+@pytest.mark.usefixtures("no_turns")
 @virtual_time
 async def test_snapshot_progress_is_checkpointed_without_throttling():
     """`mnc snapshot` reads the checkpoint to show the progress and to detect completion."""
