@@ -66,7 +66,7 @@ type group struct {
 	keyWarning        sync.Once
 
 	joinedStreamS          int64 // the creation time of the stream in which the joined consumers were last seen
-	formerStreamS          int64 // the previous group's joinedStreamS
+	firstStreamS           int64 // the creation time of the stream that the replica has left, or else has found first
 	isRejoining, hasWaited bool
 	absences               int
 }
@@ -81,11 +81,11 @@ func newGroup(options *workerOptions) *group {
 
 // successor returns the group with which the replica rejoins.
 func (g *group) successor() *group {
-	return &group{options: g.options, ackWait: g.options.AckWait, startSeq: 1, isRejoining: true, formerStreamS: g.joinedStreamS}
+	return &group{options: g.options, ackWait: g.options.AckWait, isRejoining: true, firstStreamS: g.joinedStreamS}
 }
 
 func (g *group) isStreamRecreated() bool {
-	return g.isRejoining && g.formerStreamS != g.stream().Created.Unix()
+	return g.isRejoining && g.firstStreamS != g.stream().Created.Unix()
 }
 
 func (g *group) newAPI() *api {
@@ -222,6 +222,9 @@ func (g *group) describe(ctx context.Context, a *api) error {
 		return err
 	}
 	a.isStreamKnown = true
+	if g.firstStreamS == 0 {
+		g.firstStreamS = state.Created.Unix()
+	}
 	if g.startSeq == 0 {
 		g.startSeq = uint64(state.State.LastSeq) + 1
 	}
@@ -440,6 +443,9 @@ func (g *group) createFirst(ctx context.Context, a *api) (*consumerState, error)
 	}
 	if err := g.checkNotDeleted(g.options.Name); err != nil {
 		return nil, err
+	}
+	if g.firstStreamS != g.stream().Created.Unix() {
+		g.startSeq = 1 // also for a replica that was still waiting to join
 	}
 	if g.floorSeq = g.stream().State.LastSeq; g.startSeq > uint64(g.floorSeq)+1 {
 		return nil, fmt.Errorf("the start is beyond the stream's last sequence %d", g.floorSeq)

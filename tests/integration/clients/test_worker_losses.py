@@ -241,6 +241,28 @@ def test_a_worker_from_now_continues_at_the_start_of_a_recreated_stream(unlinked
     start_ending().expect(["repair"])
 
 
+@pytest.mark.parametrize("earlier", [1, 9])
+def test_a_standby_from_now_creates_its_worker_at_the_start_of_a_recreated_stream(
+    start_own_nats, serve, earlier
+):
+    """The standby's own start is a sequence number of the lost stream, which may be the longer."""
+    permissions = worker_permissions(has_several_collections=True)
+    stream = UnlinkedStream(start_own_nats, worker=permissions)
+    stream.insert(range(earlier))
+    serve(stream.nats, fromNow=True).pull(stream).stop()
+    standbys = serve(stream.nats, fromNow=True, collection=["users", "orders"])
+    standbys.reach_log("stands by")
+    replicas = [process for each in standbys for process in each.replicas.values()]
+    for process in replicas:
+        process.send_signal(signal.SIGSTOP)
+    stream.ask("STREAM.DELETE.cs")
+    stream.create()
+    stream.insert(["repair"])
+    for process in replicas:
+        process.send_signal(signal.SIGCONT)
+    standbys.expect(["repair"])
+
+
 def test_a_partitioned_worker_exits_if_only_its_first_jetstream_consumer_was_deleted(
     start_stream, serve
 ):

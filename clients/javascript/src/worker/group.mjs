@@ -55,7 +55,8 @@ export class Group {
   #hasWarnedOfKey = false;
   #hasWaited = false;
   #absences = 0;
-  #formerStreamS;
+  /** The creation time of the stream that the replica has left, or else has found first. */
+  #firstStreamS;
   #isRejoining;
   /** 0 for a start from now, until the stream has answered. */
   #startSeq;
@@ -76,10 +77,9 @@ export class Group {
     this.name = options.name;
     this.ackWaitMs = options.ackWaitMs;
     this.consumers = [new Consumer(this.name)];
-    this.#formerStreamS = formerStreamS;
+    this.#firstStreamS = formerStreamS;
     this.#isRejoining = formerStreamS !== undefined;
-    const firstStartSeq = options.fromNow ? 0 : options.startSequence || 1;
-    this.#startSeq = this.#isRejoining ? 1 : firstStartSeq;
+    this.#startSeq = options.fromNow ? 0 : options.startSequence || 1;
     this.#options = options;
     this.#order = options.orderBy ? "custom" : "subject";
     this.#stopping = stopping;
@@ -116,7 +116,7 @@ export class Group {
   }
 
   get isStreamRecreated() {
-    return this.#isRejoining && this.#formerStreamS !== this.streamState.createdS;
+    return this.#isRejoining && this.#firstStreamS !== this.streamState.createdS;
   }
 
   /**
@@ -263,6 +263,7 @@ export class Group {
   async #describe(api) {
     const state = await api.streamState();
     api.isStreamKnown = true;
+    this.#firstStreamS ??= state.createdS;
     this.#startSeq ||= state.lastSeq + 1;
     this.#remember(state, await this.#readMarkers(api, state));
   }
@@ -416,6 +417,9 @@ export class Group {
     }
     if (this.#isRejoining || this.#hasWaited) await this.#describe(api);
     this.#checkNotDeleted(this.consumers[0]);
+    if (this.#firstStreamS !== this.streamState.createdS) {
+      this.#startSeq = 1; // also for a replica that was still waiting to join
+    }
     this.floorSeq = this.streamState.lastSeq;
     if (this.#startSeq > this.floorSeq + 1) {
       throw new RangeError(`the start is beyond the stream's last sequence ${this.floorSeq}`);
