@@ -1,6 +1,7 @@
 """The values of excluded and masked fields never leave `mnc serve`."""
 
 import json
+import re
 from typing import get_args
 
 import pytest
@@ -103,6 +104,28 @@ def test_excluded_and_masked_values_appear_in_no_output(deploy, removing):
     pages = [connector.get(path).text for path in ("/status", "/metrics", "/readyz")]
     tokens = list(deployment.db[TOKENS].find())
     assert _SECRET not in repr((messages, pages, tokens, connector.said()))
+
+
+def test_the_correction_of_a_conditional_removal_hides_the_field_only_where_it_is_removed(deploy):
+    email = {"$cond": ["$fullDocument.consent", "$fullDocument.contact.email", "$$REMOVE"]}
+    stages = [{"$set": {"fullDocument.contact.email": email}}]
+    deployment = deploy(
+        collections=["users"],
+        MONGO_PIPELINE=json.dumps(stages),
+        MONGO_FULL_DOCUMENT="required",
+        MONGO_FULL_DOCUMENT_BEFORE_CHANGE="required",
+    )
+    users = deployment.db.create_collection("users", changeStreamPreAndPostImages={"enabled": True})
+    correction = re.search(r"append the stage (\{.*?\})", deployment.run("config").stderr)[1]
+    deployment.start_ready(MONGO_PIPELINE=json.dumps([*stages, json.loads(correction)]))
+    for consent, value in (False, _SECRET), (True, "public"):
+        users.insert_one({"_id": value[0], "consent": consent, "contact": {"email": value}})
+        users.update_one({"_id": value[0]}, {"$set": {"contact.email": f"{value}2"}})
+        users.delete_one({"_id": value[0]})
+    wait_until(lambda: len(deployment.oracle.messages()) == 6, what="all changes")
+    published = repr(read_messages(deployment.nats_url, deployment.stream))
+    assert _SECRET not in published
+    assert "public2" in published
 
 
 @pytest.mark.setting("MONGO_INCLUDE_FIELDS")
