@@ -106,7 +106,8 @@ def test_excluded_and_masked_values_appear_in_no_output(deploy, removing):
     assert _SECRET not in repr((messages, pages, tokens, connector.said()))
 
 
-def test_the_correction_of_a_conditional_removal_hides_the_field_only_where_it_is_removed(deploy):
+@pytest.mark.parametrize("remedy", ["a new field", "a further stage"])
+def test_the_remedies_for_a_conditional_removal_hide_only_the_removed_values(deploy, remedy):
     email = {"$cond": ["$fullDocument.consent", "$fullDocument.contact.email", "$$REMOVE"]}
     stages = [{"$set": {"fullDocument.contact.email": email}}]
     deployment = deploy(
@@ -116,8 +117,13 @@ def test_the_correction_of_a_conditional_removal_hides_the_field_only_where_it_i
         MONGO_FULL_DOCUMENT_BEFORE_CHANGE="required",
     )
     users = deployment.db.create_collection("users", changeStreamPreAndPostImages={"enabled": True})
-    correction = re.search(r"append the stage (\{.*?\})", deployment.run("config").stderr)[1]
-    deployment.start_ready(MONGO_PIPELINE=json.dumps([*stages, json.loads(correction)]))
+    error = deployment.run("config").stderr
+    if remedy == "a new field":
+        original = re.search(r"then \$unset ([\w.]+)", error)[1]
+        stages = [{"$set": {"fullDocument.publicEmail": email}}, {"$unset": original}]
+    else:
+        stages.append(json.loads(re.search(r"append the stage (\{.*?\})", error)[1]))
+    deployment.start_ready(MONGO_PIPELINE=json.dumps(stages))
     for consent, value in (False, _SECRET), (True, "public"):
         users.insert_one({"_id": value[0], "consent": consent, "contact": {"email": value}})
         users.update_one({"_id": value[0]}, {"$set": {"contact.email": f"{value}2"}})
