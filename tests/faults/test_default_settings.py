@@ -26,13 +26,18 @@ async def _changes(deployment):
     return found
 
 
+def _number(value):
+    """With NATS_PAYLOAD=canonical, a number is `{"$numberInt": "1"}`."""
+    return int(value["$numberInt"]) if isinstance(value, dict) else value
+
+
 def _followed(deployment):
     """Return the versions of the documents that a follower has, if it does as the manual says."""
     versions, confirmed = {}, set()
     for change in run_asyncio(_changes(deployment)):
         match change.action:
             case "upsert":
-                versions[change.id] = change.document["version"]
+                versions[change.id] = _number(change.document["version"])
                 confirmed.add(change.id)
             case "delete":
                 versions.pop(change.id, None)

@@ -111,8 +111,8 @@ def _from_manual(page, port, stream):
     text = (Path(__file__).parents[2] / "docs" / page).read_text()
     program = re.search(r"```python\n(.*?)```", text, re.DOTALL)[1]
     program = program.replace(":4222", f":{port}").replace('"cs', f'"{stream}')
-    program = program.replace("from_now=True", "from_now=False")
-    return [sys.executable, "-B", "-c", program.replace('event["operationType"]', "event")]
+    program = program.replace('"from_now": True', '"from_now": False')
+    return [sys.executable, "-B", "-c", program]
 
 
 @pytest.mark.parametrize(
