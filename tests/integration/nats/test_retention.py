@@ -389,7 +389,7 @@ def test_a_new_stream_gets_the_replicas_that_the_check_has_announced(
     cluster = NatsCluster(start_own_nats, extra_config=config, waits=False)
     deployment = deploy(nats_server=cluster, collections=["users"], make_stream=False)
     deployment.settings["NATS_CREDS_FILE"] = str(creds)
-    wait_until(lambda: run_check(deployment.settings, "--json").code == 0, "JetStream")
+    wait_until(lambda: run_check(deployment.settings, "--json").code == 0, what="JetStream")
     announced = run_check(deployment.settings, "--json").text("NATS", "replicas")
     assert ("on one server" in announced) == (replicas == 1)
     connector = deployment.start_ready()
