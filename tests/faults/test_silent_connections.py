@@ -112,7 +112,9 @@ def _from_manual(page, port, stream):
     program = re.search(r"```python\n(.*?)```", text, re.DOTALL)[1]
     program = program.replace(":4222", f":{port}").replace('"cs', f'"{stream}')
     program = program.replace('"from_now": True', '"from_now": False')
-    return [sys.executable, "-B", "-c", program]
+    # The example expects change events, and the sink's stream has plain documents.
+    event = '{"operationType": "insert", "documentKey": message.subject}'
+    return [sys.executable, "-B", "-c", program.replace("json.loads(message.data)", event)]
 
 
 @pytest.mark.parametrize(
