@@ -1,3 +1,3 @@
 """mnc: change data capture from MongoDB to NATS JetStream."""
 
-__version__ = "0.8.0"
+__version__ = "0.9.0"

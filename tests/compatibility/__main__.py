@@ -86,17 +86,9 @@ def _add_release(checkout, release):
     with (release / "src" / "mnc" / "__init__.py").open("a") as package:
         package.write(_IMPORT_GUARD)
     _use_current_versions(checkout, release)
-    _take_upgrade_steps(checkout)
     shutil.copytree(Path(__file__).parent, checkout / "tests/compatibility", dirs_exist_ok=True)
     if missing := [path for path in _TESTS if not (checkout / path).exists()]:
         sys.exit(f"mnc: the last release has no {missing[0]}; update _TESTS in {__file__}")
-
-
-def _take_upgrade_steps(checkout):
-    """Follow the changelog where an expected failure would hide any other break of a long test."""
-    tutorial, query = checkout / "docs" / "tutorial.md", "export MONGO_QUERY="
-    choice = "export MONGO_FULL_DOCUMENT=updateLookup\n"
-    tutorial.write_text(tutorial.read_text().replace(query, choice + query, 1))
 
 
 def _use_current_versions(checkout, release):
