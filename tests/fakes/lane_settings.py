@@ -10,6 +10,7 @@ from mnc.config import CollectionSettings
 from mnc.config.change_streams import CaptureOptions
 from mnc.encode.event import Encoder
 from mnc.model import WRITES, Operation
+from mnc.position.model import UNKNOWN_HIDING
 
 OPERATIONS = frozenset(WRITES)
 """The tests of lanes and readers count the messages of documents, unless they `tell_everything`."""
@@ -61,8 +62,8 @@ class FakeLaneSettings:
     def form(self, namespace):
         """Return None, because no collection has a key-value bucket."""
 
-    def hiding_digest(self, namespace):
-        """Return None, because no field is ever hidden."""
+    def hiding(self, _namespace):
+        return UNKNOWN_HIDING
 
     def filters(self, _namespace):
         return {}

@@ -5,7 +5,7 @@ from typing import NamedTuple
 
 from mnc.errors import CheckpointUnavailableError, MncError
 from mnc.model import SINGLE_INSTANCE, Epoch, LostHistory, Namespace
-from mnc.position.model import SavedCheckpoint, StreamPosition
+from mnc.position.model import UNKNOWN_HIDING, Hiding, SavedCheckpoint, StreamPosition
 from mnc.position.requests import NO_REQUESTS, Requests
 from mnc.position.retirement import RetirementRecord
 from mnc.position.snapshots import Cause, SnapshotSetting, begins_snapshot
@@ -58,8 +58,7 @@ class Policy:
     filter_digest: str | None = None
     """A digest of the query and the update filter, which begins with FILTER_DIGEST. None without
     these settings, or unless a snapshot has to follow when they change."""
-    hiding_digest: str | None = None
-    """A digest of the lists of fields and of the mask key. Without it, no change is noticed."""
+    hiding: Hiding = UNKNOWN_HIDING
     searched_in: str | None = None
     """The database whose discovery may release the collection; None if the settings list the
     collection by name."""

@@ -95,6 +95,25 @@ class Position:
         return replace(self.advance(self.backfill.end), backfill=None)
 
 
+class Hiding(NamedTuple):
+    """Digests of the settings that hide fields. None stands for a digest that isn't known."""
+
+    lists: str | None = None
+    """Covers the lists of fields and the mask key."""
+    pipeline: str | None = None
+    """Covers what MONGO_PIPELINE sets or removes in documents."""
+
+    def or_else(self, other: "Hiding") -> "Hiding":
+        """Return these digests, with those of `other` in place of the unknown ones."""
+        return Hiding(self.lists or other.lists, self.pipeline or other.pipeline)
+
+    def differs_from(self, other: "Hiding") -> bool:
+        """Return whether a digest that both know differs."""
+        return self.or_else(other) != other.or_else(self)
+
+
+UNKNOWN_HIDING = Hiding()
+
 FILTER_DIGEST = "filter:"
 """The prefix of a generation's digest if the collection has no bucket."""
 
@@ -179,9 +198,9 @@ class Marker:
     """Digests of the servers in the MONGO_URI with which the position was last continued; empty if
     unknown. See `mnc.position.foreign.check_address`."""
     generation: BucketGeneration | None = None
-    hiding_digest: str | None = None
-    """The `Policy.hiding_digest` of the writer; None if unknown. The checkpoint has a copy, but
-    only the marker tells which of two overlapping instances has published last."""
+    hiding: Hiding = UNKNOWN_HIDING
+    """What the writer hides. The checkpoint has a copy, but only the marker tells which of two
+    overlapping instances has published last."""
     is_paused: bool = False
     """Whether the collection waits for `mnc resume`. The checkpoint has the pause as well, but is
     lost when its database is dropped."""
@@ -210,7 +229,7 @@ class Marker:
             checkpoints_id=self.checkpoints_id,
             servers=self.servers,
             generation=self.generation,
-            hiding_digest=self.hiding_digest,
+            hiding=self.hiding,
             is_paused=self.is_paused,
             pause_changed_at=self.pause_changed_at,
             inherited_rewind=self.inherited_rewind,
@@ -374,8 +393,8 @@ class SavedCheckpoint:
     """If discovery found the collection while a `RetirementRecord` covered its name, that record's
     token. It shows that this checkpoint is newer than the retirement, and therefore not
     obsolete."""
-    hiding_digest: str | None = None
-    """The `Policy.hiding_digest` of the collection's last start; None if unknown."""
+    hiding: Hiding = UNKNOWN_HIDING
+    """What the collection's last start has hidden."""
     extended_from: ResumeToken | None = None
     """The token that was saved, if an `Extension` has moved `position` beyond it."""
     origin: Origin | None = None

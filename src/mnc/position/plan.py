@@ -11,6 +11,7 @@ from mnc.model import ResumeToken, StreamSeq
 from mnc.position.model import (
     BackfillKind,
     EndState,
+    Hiding,
     LaneProgress,
     Marker,
     PartialSnapshot,
@@ -107,12 +108,12 @@ class RememberSnapshots:
 
 @dataclass(frozen=True)
 class RememberHiding:
-    """Store the checkpoint's `hiding_digest`.
+    """Store the checkpoint's `hiding`.
 
-    This follows the writes that begin a snapshot for another digest, so a crash only repeats them.
+    This follows the writes that begin a snapshot for other digests, so a crash only repeats them.
     """
 
-    digest: str
+    hiding: Hiding
 
 
 @dataclass(frozen=True)

@@ -1,7 +1,6 @@
 """The values of excluded and masked fields never leave `mnc serve`."""
 
 import json
-import re
 from typing import get_args
 
 import pytest
@@ -106,27 +105,25 @@ def test_excluded_and_masked_values_appear_in_no_output(deploy, removing):
     assert _SECRET not in repr((messages, pages, tokens, connector.said()))
 
 
-@pytest.mark.parametrize("remedy", ["a new field", "a further stage"])
-def test_the_remedies_for_a_conditional_removal_hide_only_the_removed_values(deploy, remedy):
+def test_a_pipeline_that_blanks_shortens_or_removes_a_field_hides_the_original_everywhere(deploy):
     email = {"$cond": ["$fullDocument.consent", "$fullDocument.contact.email", "$$REMOVE"]}
-    stages = [{"$set": {"fullDocument.contact.email": email}}]
+    fields = {
+        "contact": {"email": email},
+        "password": None,
+        "card": {"first": {"$substrCP": [{"$ifNull": ["$fullDocument.card", ""]}, 0, 2]}},
+    }
     deployment = deploy(
         collections=["users"],
-        MONGO_PIPELINE=json.dumps(stages),
+        MONGO_PIPELINE=json.dumps([{"$set": {"fullDocument": fields}}]),
         MONGO_FULL_DOCUMENT="required",
         MONGO_FULL_DOCUMENT_BEFORE_CHANGE="required",
     )
     users = deployment.db.create_collection("users", changeStreamPreAndPostImages={"enabled": True})
-    error = deployment.run("config").stderr
-    if remedy == "a new field":
-        original = re.search(r"then \$unset ([\w.]+)", error)[1]
-        stages = [{"$set": {"fullDocument.publicEmail": email}}, {"$unset": original}]
-    else:
-        stages.append(json.loads(re.search(r"append the stage (\{.*?\})", error)[1]))
-    deployment.start_ready(MONGO_PIPELINE=json.dumps(stages))
+    deployment.start_ready()
     for consent, value in (False, _SECRET), (True, "public"):
         users.insert_one({"_id": value[0], "consent": consent, "contact": {"email": value}})
-        users.update_one({"_id": value[0]}, {"$set": {"contact.email": f"{value}2"}})
+        updated = {"contact.email": f"{value}2", "password": _SECRET, "card": _SECRET}
+        users.update_one({"_id": value[0]}, {"$set": updated})
         users.delete_one({"_id": value[0]})
     wait_until(lambda: len(deployment.oracle.messages()) == 6, what="all changes")
     published = repr(read_messages(deployment.nats_url, deployment.stream))

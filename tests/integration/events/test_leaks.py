@@ -54,7 +54,11 @@ def test_check_and_preview_reject_what_only_an_existing_collection_shows(deploy)
 
 
 def test_only_hiding_a_field_takes_a_snapshot_and_neither_an_upgrade_nor_a_rollback(deploy):
-    settings = {"MONGO_SNAPSHOT": "when_needed", "MONGO_EXCLUDE_FIELDS": "phone"}
+    settings = {
+        "MONGO_SNAPSHOT": "when_needed",
+        "MONGO_EXCLUDE_FIELDS": "phone",
+        "MONGO_PIPELINE": '[{"$set": {"fullDocument.password": null}}]',
+    }
     deployment, old = deploy(collections=("users",), **settings), released_version(LAST_RELEASE)
     users = deployment.db.users
     users.insert_one({"ssn": "secret"})
@@ -70,5 +74,5 @@ def test_only_hiding_a_field_takes_a_snapshot_and_neither_an_upgrade_nor_a_rollb
         return [it.payload for it in deployment.oracle.everything() if ".read." in it.subject]
 
     assert [len(run(**version)) for version in (old, {}, old, {})] == [1] * 4
-    before, after = run(MONGO_EXCLUDE_FIELDS="phone,ssn")
+    before, after = run(MONGO_PIPELINE='[{"$set": {"fullDocument.ssn": null}}]')
     assert (b"secret" in before, b"secret" in after) == (True, False)

@@ -9,6 +9,9 @@ from tests.stage.service.health.running import codes, running
 
 _KEY = {"mongo_mask_key": "k" * 16}
 _HASH = {"mongo_mask_fields": "email:hash", **_KEY}
+_UNSET = {"mongo_pipeline": '[{"$unset": ["fullDocument.a", "fullDocument.b"]}]'}
+_PROJECT = {"mongo_pipeline": '[{"$project": {"fullDocument": {"b": 0, "a": 0}}}]'}
+_BLANK = {"mongo_pipeline": '[{"$set": {"fullDocument.a": null, "fullDocument.b": null}}]'}
 
 
 async def _snapshots(world, *, seconds=20, **settings):
@@ -33,6 +36,11 @@ async def _snapshots(world, *, seconds=20, **settings):
         (_HASH, _HASH | {"mongo_mask_key": "l" * 16}, 1),
         ({}, _KEY, 0),
         ({"mongo_exclude_fields": "a,b"}, {"mongo_exclude_fields": "b,a"}, 0),
+        ({}, _UNSET, 1),
+        (_BLANK, {}, 1),
+        (_BLANK, _UNSET, 1),
+        (_UNSET, _PROJECT, 0),
+        ({}, {"mongo_pipeline": '[{"$match": {}}]'}, 0),
     ],
 )
 @virtual_time

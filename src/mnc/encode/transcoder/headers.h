@@ -7,28 +7,31 @@
 #include "writer.h"
 
 /* Finds a field of an event's document, or else of its pre-image. `path` is an array of names. The
-   value has the type 0 if the field is absent. */
-static bool find_field(Span event, Span path, bool has_hidden, Element *value)
+   value has the type 0 if the field is absent. Declines a hidden field. */
+static bool find_field(Span event, Span path, Element hidden, Element *value)
 {
-    *value = find(event, text_of("fullDocument"));
+    Span part = text_of("fullDocument");
+    *value = find(event, part);
     /* Python also uses the pre-image if all fields are excluded, which `_id` never is. */
     bool may_become_empty =
-        has_hidden && size_of(value->value) && !find(value->value, text_of("_id")).type;
+        hidden.type && size_of(value->value) && !find(value->value, text_of("_id")).type;
     if (size_of(value->value) == 0)
-        *value = find(event, text_of("fullDocumentBeforeChange"));
+        *value = find(event, part = text_of("fullDocumentBeforeChange"));
+    hidden = follow(hidden, part);
     for (Element name; take(&path, &name);) {
         if (value->type == DOCUMENT && may_be_reference(value->value))
             return false;
         *value = value->type == DOCUMENT ? find(value->value, name.value) : (Element){0};
+        hidden = follow(hidden, name.value);
     }
-    return value->type || !may_become_empty;
+    return value->type ? !hidden.type : !may_become_empty;
 }
 
 /* Writes the subject token for each `{field:PATH}`, with dots in between. */
-static bool write_subject_fields(Writer *writer, Span event, Span paths, bool has_hidden)
+static bool write_subject_fields(Writer *writer, Span event, Span paths, Element hidden)
 {
     for (Element path, value; take(&paths, &path);) {
-        if (!find_field(event, path.value, has_hidden, &value))
+        if (!find_field(event, path.value, hidden, &value))
             return false;
         if (!value.type)
             value.type = NULL_VALUE;
@@ -99,10 +102,10 @@ static bool write_header_line(Writer *writer, Span name, Element value)
 }
 
 /* Writes the lines that `field_headers` in mnc.encode.header_fields returns. Declines rare types. */
-static bool write_field_headers(Writer *writer, Span event, Span paths, bool has_hidden)
+static bool write_field_headers(Writer *writer, Span event, Span paths, Element hidden)
 {
     for (Element path, value; take(&paths, &path);) {
-        if (!find_field(event, path.value, has_hidden, &value))
+        if (!find_field(event, path.value, hidden, &value))
             return false;
         switch (value.type) {
         case 0: case NULL_VALUE: case DOCUMENT: case ARRAY:

@@ -103,14 +103,14 @@ static bool write_event(Writer *writer, Span fields, const Options *options, Mes
     message->short_payload = (Text){begin, writer->size};
     begin = writer->size;
     if (size_of(options->subject_fields) &&
-        !write_subject_fields(writer, fields, options->subject_fields, options->hidden.type != 0))
+        !write_subject_fields(writer, fields, options->subject_fields, options->hidden))
         return false;
     message->subject_fields = (Text){begin, writer->size};
     begin = writer->size;
     if (options->has_transaction_header && !write_transaction_header(writer, fields))
         return false;
     if (size_of(options->header_fields) &&
-        !write_field_headers(writer, fields, options->header_fields, options->hidden.type != 0))
+        !write_field_headers(writer, fields, options->header_fields, options->hidden))
         return false;
     message->header_lines = (Text){begin, writer->size};
     return !options->has_cloud_event_subject ||

@@ -182,6 +182,13 @@ INLINE bool discard_value(Writer *writer, Element element, size_t begin, int dep
     return true;
 }
 
+/* Whether a value without fields becomes null where `hidden` applies. */
+INLINE bool needs_fields(Element hidden)
+{
+    return is_allow_list(hidden) ||
+           (hidden.type == DOCUMENT && find(hidden.value, text_of("")).type);
+}
+
 /* Writes an element's value according to the plan of its container. If the element is excluded,
    the output is cut back to `begin`, where the element's name was written. */
 static bool write_planned(Writer *writer, Element element, bool is_field, const Plan *plan,
@@ -209,8 +216,8 @@ static bool write_planned(Writer *writer, Element element, bool is_field, const 
     }
     if (own.hidden.type == NULL_VALUE)
         return discard_value(writer, element, begin, depth);
-    if (is_allow_list(own.hidden) && element.type != DOCUMENT && element.type != ARRAY) {
-        /* The value can't have the allowed fields, unless Python decodes it to a DBRef. */
+    if (element.type != DOCUMENT && element.type != ARRAY && needs_fields(own.hidden)) {
+        /* The value has no fields, unless Python decodes it to a DBRef. */
         if (element.type == DB_POINTER || !discard_value(writer, element, writer->size, depth))
             return false;
         element.type = NULL_VALUE, element.value.end = element.value.at;
