@@ -10,6 +10,7 @@ from typing import Final, NamedTuple, Self
 
 from bson import DBRef
 
+from mnc.encode.field_paths import field_of
 from mnc.encode.headers import subject_of
 from mnc.model import ChangeEvent
 
@@ -20,6 +21,9 @@ _VALUE_LIMIT_CHARS: Final = 512
 
 _RESERVED: Final = re.compile(r"(?i:nats-|kv-|^mnc-|^ce-|^content-type$)|^(Status|Description)$")
 """NATS' clients report a reply's status under the last two names."""
+
+_NOT_A_FIELD: Final = re.compile(r"\d*|\$(?!(?:ref|id|db)$).*|.*[\0*\[].*")
+"""An index, an operator or a wildcard. Only a DBRef's fields begin with `$`."""
 
 _OF_SERVER: Final = re.compile(r"(Nats|KV)-")
 """Some releases of nats-server find their own headers by searching the whole block for the name."""
@@ -35,7 +39,7 @@ class HeaderField(NamedTuple):
     def parse(cls, entry: str) -> Self:
         """Read `path:Header`, or a path whose last name is the header's. Raises ValueError."""
         path, colon, name = (it.strip() for it in entry.partition(":"))
-        if any(re.fullmatch(r"\d*|\$.*|.*[\0*\[].*", it) for it in path.split(".")):
+        if path.startswith("$") or any(map(_NOT_A_FIELD.fullmatch, path.split("."))):
             raise ValueError(f"{path!r} isn't the path of a single field outside of arrays")
         name = name if colon else path.rpartition(".")[2]
         if not re.fullmatch(r"[A-Za-z0-9_-]{1,64}", name):
@@ -52,9 +56,7 @@ def field_headers(fields: Iterable[HeaderField], change: ChangeEvent) -> str:
     """Return the header lines for an event's document, or else for its pre-image."""
     lines = ""
     for header, path in fields:
-        value = change.get("fullDocument") or change.get("fullDocumentBeforeChange")
-        for name in path.split("."):
-            value = value.get(name) if isinstance(value, dict) else None
+        value = field_of(change, path.split("."))
         if value is not None and not isinstance(value, dict | list | DBRef):
             text = _OF_SERVER.sub(r"\1%2D", subject_of(value))
             if 0 < len(text) <= _VALUE_LIMIT_CHARS:

@@ -28,6 +28,7 @@ from mnc.encode.bson_json import (
     to_plain_json,
     write_json,
 )
+from mnc.encode.field_paths import value_at
 from mnc.encode.plan import EMPTY, NOW, Form, Frame, IfAbsent, Style, Value, to_frames
 from mnc.json_text import Raw, to_json
 from mnc.model import DOCUMENT_OPERATIONS, ChangeEvent, PayloadForm, ResumeToken
@@ -105,10 +106,7 @@ def to_value(change: ChangeEvent, *, path: Sequence[str]) -> bytes:
     """
     if change["operationType"] not in DOCUMENT_OPERATIONS:
         return to_document(change)
-    value = change.get("fullDocument")
-    for name in path:
-        value = value.get(name) if isinstance(value, Mapping) else None
-    match value:
+    match value := value_at(change.get("fullDocument"), path):
         case None:
             return b""
         case str():

@@ -12,6 +12,7 @@ from tests.stage.single_instance import watching
         ("a:X\r\nY", {}, "isn't a header's name"),
         ("Event-Type=type", {}, "after a colon"),
         ("cards.0.number", {}, "outside of arrays"),
+        *((f"{it}:X", {}, "outside of arrays") for it in ("$id", "cards.$.a", "cards.$[].a")),
         ("a.id,b.ID", {}, "2 times"),
         ("card.number", {"mongo_exclude_fields": "card"}, "hidden field"),
         ("email", {"mongo_mask_fields": "email:redact"}, "hidden field"),

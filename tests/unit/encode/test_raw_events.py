@@ -320,11 +320,41 @@ _reference_fields = st.dictionaries(
 def test_c_and_python_encoders_agree_on_documents_that_resemble_a_dbref(fields, name, encoder):
     """Documents with fields such as `$ref` and `$id` give the same message in both encoders.
 
-    PyMongo decodes such a document to a DBRef object instead of a dict. That reorders its fields,
-    and a `{field:PATH}` in the subject finds nothing inside it. The C encoder reads raw BSON, so it
-    must leave these cases to Python, or messages would depend on whether it is installed.
+    PyMongo decodes such a document to a DBRef object instead of a dict. That reorders its fields.
+    The C encoder reads raw BSON, so it must leave these cases to Python, or messages would depend
+    on whether it is installed.
     """
     _assert_same(_reply(_event({name: fields} if name else fields)), encoder)
+
+
+_POINTER = b"\x0corg\x00" + raw_string(b"", b"orgs")[2:] + b"\xab" * 12
+
+
+@pytest.mark.parametrize("payload", ["event", "field:org.$id"])
+@pytest.mark.parametrize(
+    ("element", "value"),
+    [
+        (bson.encode({"org": DBRef("orgs", "acme")})[4:-1], "acme"),
+        (bson.encode({"org": DBRef("orgs", 7, "crm", name="x")})[4:-1], "7"),
+        (bson.encode({"org": {"$id": "acme", "$ref": "orgs"}})[4:-1], "acme"),
+        (_POINTER, "ab" * 12),
+    ],
+    ids=["usual", "further fields", "other order", "DBPointer"],
+)
+def test_each_path_leads_into_a_dbref(element, value, payload):
+    """Spring Data stores references like that, and a query finds them by `org.$id`."""
+    encoder = Encoder(
+        stream="cs",
+        subject=SubjectTemplate("{stream}.{collection}.{tenant:org.$id}.{partition:4:org.$ref}"),
+        header_fields=(HeaderField.parse("org.$id:Org"),),
+        write=payload_writer(payload, stream="cs"),
+    )
+    reply = _reply(_event(RawBSONDocument(raw_document(raw_int(b"_id", 1), element))))
+    _assert_same(reply, encoder)
+    ((message, _),) = _outcomes(reply, encoder)
+    assert message.subject.split(".")[2] == value
+    assert {f"Org: {value}", "Mnc-Key: orgs"} <= {*message.headers.splitlines()}
+    assert payload == "event" or message.payload.strip(b'"') == value.encode()
 
 
 @given(st.one_of(values, st.text("0af-:s.", max_size=25), st.text("ab.", min_size=60)))

@@ -19,7 +19,7 @@ static bool find_field(Span event, Span path, Element hidden, Element *value)
         *value = find(event, part = text_of("fullDocumentBeforeChange"));
     hidden = follow(hidden, part);
     for (Element name; take(&path, &name);) {
-        if (value->type == DOCUMENT && may_be_reference(value->value))
+        if (value->type == DB_POINTER) /* Python decodes it to a DBRef, which has fields */
             return false;
         *value = value->type == DOCUMENT ? find(value->value, name.value) : (Element){0};
         hidden = follow(hidden, name.value);

@@ -216,6 +216,8 @@ static bool write_planned(Writer *writer, Element element, bool is_field, const 
     }
     if (own.hidden.type == NULL_VALUE)
         return discard_value(writer, element, begin, depth);
+    if (own.wanted.at && element.type == DB_POINTER) /* Python decodes it to a DBRef */
+        return false;
     if (element.type != DOCUMENT && element.type != ARRAY && needs_fields(own.hidden)) {
         /* The value has no fields, unless Python decodes it to a DBRef. */
         if (element.type == DB_POINTER || !discard_value(writer, element, writer->size, depth))
@@ -233,7 +235,7 @@ static bool write_elements(Writer *writer, Span elements, bool are_fields, const
                            int depth)
 {
     Names names;
-    /* Python doesn't look for wanted fields or for a list of paths in a DBRef. */
+    /* A DBRef with wanted fields or with a list of paths is left to Python. */
     bool needs_dict = plan && (size_of(plan->wanted) || plan->hidden.type == ARRAY);
     begin_names(&names, elements, depth >= LEAST_REFERENCE_DEPTH && !needs_dict);
     if (depth > MAX_DEPTH || !write_literal(writer, are_fields ? "{" : "["))

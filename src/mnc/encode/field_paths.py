@@ -1,0 +1,23 @@
+"""Find the value at a path, for subjects, headers and `field:PATH`. Pure.
+
+`find_field` in `transcoder/headers.h` finds the same values.
+"""
+
+from collections.abc import Iterable, Mapping
+
+from bson import DBRef
+
+from mnc.model import ChangeEvent
+
+
+def value_at(value: object, path: Iterable[str]) -> object:
+    """Return the value below embedded documents and DBRefs, or None. Arrays aren't searched."""
+    for name in path:
+        fields = value.as_doc() if isinstance(value, DBRef) else value
+        value = fields.get(name) if isinstance(fields, Mapping) else None
+    return value
+
+
+def field_of(change: ChangeEvent, path: Iterable[str]) -> object:
+    """Return the value in an event's document, or else in its pre-image."""
+    return value_at(change.get("fullDocument") or change.get("fullDocumentBeforeChange"), path)
