@@ -92,6 +92,7 @@ def files() -> Mapping[Path, str]:
     vectors["stored"] = [*stored_vectors.records()]
     vectors["lines"] = [*change_vectors.lines()]
     vectors["subsets"] = [*subset_vectors.records()]
+    vectors["views"] = [*subset_vectors.views()]
     vectors["layouts"] = [*layout_vectors.records()]
     vectors["orders"] = [*order_vectors.records()]
     vectors["reports"] = [*report_vectors.records()]

@@ -1,4 +1,4 @@
-"""The vectors for followers of some documents: the further filters that they need for drops."""
+"""The vectors for followers of some documents: their filters for drops, and what they skip."""
 
 from collections.abc import Iterator, Mapping
 from typing import Final
@@ -28,6 +28,30 @@ _CASES: Final[tuple[tuple[str, str, bool, tuple[str, ...]], ...]] = (
     ),
 )
 """The marker's filter, the follower's, whether it has asked for drops, and the further filters."""
+
+_DELETE: Final = "cs.k:moved.orders.delete.1"
+_OF_TEAMS: Final = "cs.acme.k:moved.orders.update.1"
+
+_VIEWS: Final = (
+    (_DELETE, ">", True),
+    (_DELETE, _TENANTS, True),
+    (_DELETE, "cs.*.orders.delete.*", True),
+    (_DELETE, "cs.*.orders.*.1", True),
+    (_DELETE, "cs.acme.>", False),
+    (_DELETE, "cs.k:null.orders.>", False),
+    (_OF_TEAMS, "cs.acme.>", True),
+    (_OF_TEAMS, "cs.acme.sales.>", False),
+    (_OF_TEAMS, "cs.*.sales.>", False),
+    (None, ">", False),
+)
+"""A message's `Mnc-Skip-If`, the reader's filter, and whether the reader skips the message."""
+
+
+def views() -> Iterator[Mapping[str, object]]:
+    """Yield the headers of a tenant's view of a write, with a filter that matches the view."""
+    for skip_if, subject, is_redundant in _VIEWS:
+        headers = {"Mnc-Skip-If": skip_if} if skip_if else {}
+        yield {"headers": headers, "subject": subject, "isRedundant": is_redundant}
 
 
 def records() -> Iterator[Mapping[str, object]]:

@@ -55,7 +55,8 @@ func (f *ChangeFollower) Next(ctx context.Context) ([]Change, error) {
 	for ; count < len(deliveries) && payloadBytes < batchPayloadBytes; count++ {
 		message := deliveries[count].message
 		isForeign := f.cursor.reader.published.Load().isForeign(message) || isOfOtherDocument(message, f.Subject)
-		if isForeign || message.header("Nats-Marker-Reason") != "" {
+		isView := isRedundant(message.header(skipIfHeader), f.cursor.reader.subject)
+		if isForeign || isView || message.header("Nats-Marker-Reason") != "" {
 			continue
 		}
 		var change Change

@@ -1,4 +1,4 @@
-// Finds the events that a filter for some of a collection's documents misses. Pure.
+// Decides which events belong to a filter for some of a collection's documents. Pure.
 //
 // A filter such as cs.acme.orders.> selects a tenant, a partition or one document. Drops, renames
 // and snapshot boundaries concern all documents, and have k:null in place of any such token.
@@ -13,7 +13,18 @@ import (
 const (
 	nullToken = "k:null"
 	nullAsKey = "k=3Anull" // the id of those events if the collection has a key-value bucket
+
+	skipIfHeader = "Mnc-Skip-If"
 )
+
+// isRedundant says whether a message is one tenant's view of a write, and the filter subject isn't
+// that tenant's. skipIf is the message's skipIfHeader.
+//
+// A change of tenant is stored as a delete for the old tenant, a write for the new one, and then
+// the original write. A reader of all tenants needs only the last.
+func isRedundant(skipIf, subject string) bool {
+	return skipIf != "" && covers(subject, skipIf)
+}
 
 // collectionEventFilters returns filters for the collection's events, or none unless subject selects
 // documents.

@@ -251,7 +251,7 @@ func (p *partition) toEntry(m *message) *entry {
 	if m.header("Nats-Marker-Reason") == "" && !p.group.publication().isForeign(m) {
 		e.collection = selection.collectionOf(&e.change)
 	}
-	if e.collection == "" || !selection.hasOperation(e.change.Operation) {
+	if e.collection == "" || !selection.hasOperation(e.change.Operation) || isRedundant(m.header(skipIfHeader), ">") {
 		e.state, e.key = entryDone, strconv.FormatInt(m.seq, 10)
 	} else if e.change.Key != "" {
 		e.key = e.collection + " " + e.change.Key

@@ -9,7 +9,7 @@ import { StreamState } from "./src/delivery.mjs";
 import { classify } from "./src/outage.mjs";
 import { formatPosition, parsePosition } from "./src/position.mjs";
 import { publicationIn } from "./src/publication.mjs";
-import { collectionEventFilters } from "./src/subsets.mjs";
+import { collectionEventFilters, isRedundant } from "./src/subsets.mjs";
 import { Calls } from "./src/worker/calls.mjs";
 import { Entry } from "./src/worker/entry.mjs";
 import { Ordering } from "./src/worker/ordering.mjs";
@@ -88,6 +88,10 @@ for (const { line, ...expected } of vectors.lines) {
 
 for (const { events, subject, isSubset, filters } of vectors.subsets) {
   assert.deepEqual(collectionEventFilters(events, subject, isSubset), filters, subject);
+}
+
+for (const { headers, subject, isRedundant: expected } of vectors.views) {
+  assert.equal(isRedundant(new Map(Object.entries(headers)), subject), expected, subject);
 }
 
 // A misplaced offset would make a follower start at the oldest message.

@@ -15,6 +15,7 @@ import { read } from "./large-payloads.mjs";
 import { formatPosition } from "./position.mjs";
 import { isForeign } from "./publication.mjs";
 import { Api } from "./session.mjs";
+import { isRedundant } from "./subsets.mjs";
 
 /** @import { DeliveredChange } from "./change.mjs" */
 /** @import { Delivery } from "./delivery.mjs" */
@@ -72,6 +73,7 @@ async function* toBatches({ deliveries, position }, reader, options) {
   });
   for (const [index, { message, position }] of deliveries.entries()) {
     if (message.headers?.has("Nats-Marker-Reason")) continue;
+    if (isRedundant(message.headers, reader.subject)) continue;
     const known = reader.publication;
     let payload = message.data;
     if (known?.exactSubject && isForeign(known, decodeEvent(message, payload))) continue;

@@ -1,13 +1,28 @@
-// Finds the events that a filter for some of a collection's documents misses. Pure.
+// Decides which events belong to a filter for some of a collection's documents. Pure.
 //
 // A filter such as `cs.acme.orders.>` selects a tenant, a partition or one document. Drops, renames
 // and snapshot boundaries concern all documents, and have `k:null` in place of any such token.
 
 import { COLLECTION_ACTIONS, DOCUMENT_OPERATIONS } from "./decoding.mjs";
+import { covers } from "./names.mjs";
 
 const NULL = "k:null";
 /** The id of those events if the collection has a key-value bucket. */
 const NULL_AS_KEY = "k=3Anull";
+
+/**
+ * Return whether a message is one tenant's view of a write, and the filter isn't that tenant's.
+ *
+ * A change of tenant is stored as a delete for the old tenant, a write for the new one, and then
+ * the original write. A reader of all tenants needs only the last.
+ *
+ * @param {{get(name: string): string | undefined} | undefined} headers
+ * @param {string} subject
+ */
+export function isRedundant(headers, subject = ">") {
+  const skipIf = headers?.get("Mnc-Skip-If");
+  return !!skipIf && covers(subject, skipIf);
+}
 
 /**
  * Return filters for the collection's events, or none unless `subject` selects documents.

@@ -1,17 +1,28 @@
-"""Find the events that a filter for some of a collection's documents misses. Pure.
+"""Decide which events belong to a filter for some of a collection's documents. Pure.
 
 A filter such as `cs.acme.orders.>` selects a tenant, a partition or one document. Drops, renames
 and snapshot boundaries concern all documents, and have `k:null` in place of any such token.
 """
 
 import re
+from collections.abc import Mapping
 from typing import Final
 
 from .change import ACTIONS
+from .names import covers
 
 _NULL: Final = "k:null"
 _NULL_AS_KEY: Final = "k=3Anull"
 """The id of those events if the collection has a key-value bucket."""
+
+
+def is_redundant(headers: Mapping[str, str], subject: str = ">") -> bool:
+    """Return whether a message is one tenant's view of a write, and the filter isn't that tenant's.
+
+    A change of tenant is stored as a delete for the old tenant, a write for the new one, and then
+    the original write. A reader of all tenants needs only the last.
+    """
+    return "Mnc-Skip-If" in headers and covers(subject, headers["Mnc-Skip-If"])
 
 
 def collection_event_filters(events: str, subject: str, *, is_subset: bool = False) -> list[str]:

@@ -10,6 +10,7 @@ import { Message, NO_LINK, NS_PER_MS, replyFor } from "../delivery.mjs";
 import { NO_CONSUMER, UnavailableError, hasCode, warn } from "../errors.mjs";
 import { covers } from "../names.mjs";
 import { PULL_WAIT_MS, PullInbox, statusListeners } from "../session.mjs";
+import { isRedundant } from "../subsets.mjs";
 import { Attempts } from "./attempts.mjs";
 import { needsNote } from "./barrier.mjs";
 import { PRIORITY_GROUP, ReplacedError } from "./consumer.mjs";
@@ -258,7 +259,7 @@ export class Partition {
     const collection = isOther ? "" : selection.collectionOf(change);
     const entry = new Entry(message, change, collection, now(), maxBatch);
     entry.isShared = partitions.count > 1 && covers(partitions.drops, message.subject);
-    if (!collection || !selection.hasOperation(change)) {
+    if (!collection || !selection.hasOperation(change) || isRedundant(headers)) {
       entry.state = "done";
       entry.key = String(seq);
     } else if (entry.key) this.#replica.ordering.setKey(entry, this.#group.lacksKey(message));

@@ -49,7 +49,7 @@ static bool read_field(Event *event, Element field)
             event->null_documents |= is_pre_image ? PRE_IMAGE_IS_NULL : DOCUMENT_IS_NULL;
         return field.type == DOCUMENT || field.type == NULL_VALUE;
     }
-    return !equals(field.name, "truncated");
+    return !equals(field.name, "truncated") && !equals(field.name, "tenantChange");
 }
 
 /* Whether a resume token can be cut and written without looking at its characters again. */

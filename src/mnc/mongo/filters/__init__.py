@@ -6,7 +6,7 @@
 | `pipeline` | MONGO_PIPELINE, as stages of a change stream or a snapshot |
 | `lenient_expression` | that pipeline's expressions, rewritten to tolerate missing fields |
 | `query` | MONGO_QUERY, which drops events or turns them into deletes |
-| `tenants` | `{tenant:PATH}`, which turns a change of the tenant into two events |
+| `tenants` | `{tenant:PATH}`, which turns a change of the tenant into three events |
 | `sample` | a bounded number of a collection's documents |
 | `probes` | paths and exclusions that match nothing in any collection; missing images |
 | `misses` | the filters that pass nothing of one collection |
