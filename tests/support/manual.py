@@ -1,5 +1,6 @@
 """The manual's pages and their blocks of code, for the tests that follow them as written."""
 
+import json
 import re
 import textwrap
 from pathlib import Path
@@ -14,6 +15,13 @@ def code_blocks(page, heading):
     text = (_DOCS / page).read_text().partition(f"# {heading}\n")[2]
     section = re.split(r"^#+ ", text, flags=re.MULTILINE)[0]
     return [textwrap.dedent(each) for each in re.findall(r"```\w*\n(.*?) *```", section, re.DOTALL)]
+
+
+def create_collection(database, heading):
+    """Run the `db.createCollection` of a recipe, which is written for mongosh."""
+    text = "".join(code_blocks("recipes.md", heading))
+    ((name, options),) = re.findall(r'db\.createCollection\("(\w+)", (.*)\)', text)
+    return database.create_collection(name, **json.loads(re.sub(r"(\w+):", r'"\1":', options)))
 
 
 def settings_for_a_sink():

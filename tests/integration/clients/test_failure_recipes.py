@@ -124,6 +124,30 @@ def test_the_destination_rejects_every_write_that_comes_after_a_later_one(start_
     assert sorted(it["order"]["n"] for it in mirror.find() if it["order"]) == [1, 2]
 
 
+def test_a_replay_repairs_what_a_handler_has_written_wrongly(start_stream):
+    """`mnc workers restart` delivers the changes with the ids that the records already have."""
+    stream, calls = start_stream(), []
+    mirror = stream.deployment.db.mirror
+    service = _service(mirror=mirror)
+    stream.insert([1, 2], total=1)
+    stream.users.update_one({"_id": 1}, {"$set": {"total": 5}})
+    stream.users.delete_one({"_id": 2})
+
+    def start(js, stop):
+        def handle(change):
+            service.mirror_order(change)
+            calls.append(change)
+
+        return mnc_client.work(js, "cs", "users", "mirror", handle, stop=stop)
+
+    _run_until(stream, start, lambda: len(calls) == 4)
+    mirror.update_many({}, {"$set": {"order": {"total": 0}}})  # the bug
+    restart = stream.deployment.run("workers", "restart", "mirror", "--ago", "1h", "--yes")
+    assert restart.returncode == 0, restart.stderr
+    _run_until(stream, start, lambda: len(calls) == 8)
+    assert [it["order"] for it in mirror.find().sort("_id")] == [{"_id": 1, "total": 5}, None]
+
+
 def test_the_mirror_follows_a_restore_a_rename_and_a_snapshot_despite_late_calls(start_stream):
     """After each change, every earlier one is repeated, as a thawed replica could."""
     stream = start_stream(MONGO_WATCH_OPERATIONS=OPERATIONS, MONGO_SNAPSHOT="when_needed")

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 from tests.conformance.services import unlinked
 from tests.support.consumers import require_current_node, run_tool
+from tests.support.manual import code_blocks, service_recipes
 from tests.support.soak import variants
 
 from mnc.embedded.programs import install
@@ -99,9 +100,8 @@ test("both servers answer, and the orders have pre-images", async () => {
 def test_the_manuals_jest_fixture_starts_and_stops_mnc(project, tmp_path, monkeypatch):
     install()
     monkeypatch.setenv("PATH", str(Path(sys.executable).parent), prepend=os.pathsep)
-    page = (_ROOT / "docs" / "recipes.md").read_text()
-    toml, fixture = (page.split(f"```{it}\n")[1].partition("```")[0] for it in ("toml", "js"))
-    (tmp_path / "mnc.toml").write_text(toml)
+    fixture = code_blocks("recipes.md", "Develop and test locally")[-1]
+    (tmp_path / "mnc.toml").write_text(service_recipes("toml"))
     (tmp_path / "fixture.test.js").write_text(fixture + _WITH_FIXTURE)
     (tmp_path / "node_modules").symlink_to(project / "node_modules")
     options = ("--cacheDirectory=cache", "--config", json.dumps({"transform": {}}))

@@ -149,11 +149,17 @@ def test_every_replicas_cache_and_browsers_follow_changes_a_restart_and_a_lost_s
         shop.assert_clean_exit()
 
 
+def test_the_cache_is_invalidated_whatever_the_type_of_the_ids(shop, project):
+    """The key of the id "1001" is `s:1001`, and a caller may pass a number as a string."""
+    shop.publish("products*")
+    uri = shop.deployment.settings["MONGO_URI"]
+    run_tool("node", "id_types.mjs", uri, shop.nats.url, cwd=project)
+
+
 def test_each_write_is_attributed_to_its_own_author_or_to_nobody(shop):
+    """The recipe's schema creates the collection with pre- and post-images."""
     key, entries = ObjectId(), shop.db.entries
-    images = {"changeStreamPreAndPostImages": {"enabled": True}}
-    accounts = shop.db.create_collection("accounts", **images)
-    replica = shop.add_replica("audit")
+    accounts, replica = shop.db.accounts, shop.add_replica("audit")
     shop.publish(
         "accounts", MONGO_FULL_DOCUMENT="required", MONGO_FULL_DOCUMENT_BEFORE_CHANGE="required"
     )
