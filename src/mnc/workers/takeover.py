@@ -4,8 +4,7 @@ This is the replicas' own handover, with the command as their successor:
 
 1. The note `mnc.restart` asks the replicas to leave as at a shutdown, and to stay away until a
    given time. The command keeps renewing that time, so the replicas return if it is killed.
-2. Each replica reads the note within one *sync interval*, and then stops pulling. Whoever still
-   pulls doesn't know the note.
+2. Each replica reads the note within one *sync interval*, and then stops pulling.
 3. The command pulls until it holds all unacknowledged messages. JetStream keeps a message from it
    while a replica reports progress, so no call is running then.
 
@@ -39,8 +38,6 @@ _LOOK_S: Final = 1.0
 _NOTED_FOR_S, _RENEW_S = 20, 5
 _MAX_SYNC_INTERVAL_S: Final = 30.0
 _LAST_PULL_S: Final = 2.0
-_SLOW_REPLICA_S: Final = 10.0
-"""How much longer a busy replica may take to read the note."""
 _CALLS_S: Final = 90.0
 """How much longer than `ack_wait` to wait for the messages. It outlasts the default backoff."""
 _QUIET_LOOKS: Final = 2
@@ -116,12 +113,9 @@ async def _take_over(api: StreamApi, consumers: Sequence[ListedConsumer]) -> lis
         listed = await _list_again(api, consumers)
         if not await _keep_noted(api, listed) or not collected:
             noted_at_s = trio.current_time()
-        noted_for_s = trio.current_time() - noted_at_s
-        if noted_for_s < notice_s or any(
+        if trio.current_time() < noted_at_s + notice_s or any(
             it.has_receiver or it.deliveries != collected[it.name].deliveries for it in listed
         ):
-            if noted_for_s > notice_s + _SLOW_REPLICA_S:
-                raise _old_client_error(name)
             collected, quiet_looks = {it.name: _Collected(it.deliveries) for it in listed}, 0
         elif lacking := [it for it in listed if collected[it.name].missing(it) > 0]:
             quiet_looks = 0
@@ -155,10 +149,3 @@ async def _keep_noted(api: StreamApi, consumers: Sequence[ListedConsumer]) -> bo
         if restart_until_s(consumer) < now_s + _NOTED_FOR_S - _RENEW_S:
             await requests.update(api, with_restart(consumer.config, int(now_s) + _NOTED_FOR_S))
     return all(restart_until_s(it) > now_s for it in consumers)
-
-
-def _old_client_error(name: str) -> NatsRefusedError:
-    return NatsRefusedError(
-        f"{name} is running, but a replica with a client before 1.8.0 needs to be stopped",
-        remedy="upgrade the client, or stop all of the worker's processes, and try again",
-    )

@@ -266,19 +266,13 @@ def test_a_restart_from_now_frees_running_replicas_of_a_failing_change_in_a_clus
     assert all(it.poll() is None for it in mailer.replicas.values()), mailer.log
 
 
-def test_a_restart_is_rejected_while_a_replica_of_the_last_release_runs(start_stream, serve):
-    """That replica would apply its old window to the new consumer."""
+def test_a_replica_of_the_last_release_keeps_running_through_a_restart(start_stream, serve):
     release = released_checkout(LAST_RELEASE)
     path, program = release / "clients/python", release / "tests/conformance/worker.py"
     stream = start_stream()
-    mailer = _mailer(serve, stream, concurrency=4)
-    mailer.add_replica()
-    old = mailer.add_replica(["env", f"PYTHONPATH={path}", sys.executable, program])
-    _wait_for_pulls(mailer, stream, 2)
-    created = mailer.info(stream)["created"]
-    assert "mailer is running" in _run(stream, *_REPLAY, exit_code=1)
-    assert "mnc.restart" not in mailer.info(stream)["config"]["metadata"]
-    assert mailer.info(stream)["created"] == created
-    old.terminate()
     stream.insert([1])
+    mailer = _mailer(serve, stream, concurrency=4)
+    mailer.add_replica(["env", f"PYTHONPATH={path}", sys.executable, program])
     mailer.wait(lambda it: it.steps("handled"), "the change")
+    assert "mailer: continues" in _run(stream, *_REPLAY)
+    mailer.wait(lambda it: len(it.steps("handled")) == 2, "the replay")
