@@ -49,7 +49,8 @@ type consumerState struct {
 	unacknowledged, waitingPulls int
 	pin                          string // the id of the pinned replica's pulls; empty if no replica is pinned
 	serverTime, created          string
-	isRestarting                 bool // whether `mnc workers` wants the replicas to stay away, so that it can take over
+	now                          time.Time // the server's
+	isRestarting                 bool      // whether `mnc workers` wants the replicas to stay away, so that it can take over
 }
 
 func (s *consumerState) UnmarshalJSON(data []byte) error {
@@ -59,7 +60,7 @@ func (s *consumerState) UnmarshalJSON(data []byte) error {
 		config: info.Config, configJSON: parseObject(data)["config"],
 		consumerSeq: int64(info.Delivered.Consumer), deliveredSeq: int64(info.Delivered.Stream),
 		acknowledgedSeq: int64(info.AckFloor.Stream), undelivered: int64(info.NumPending),
-		unacknowledged: info.NumAckPending, waitingPulls: info.NumWaiting,
+		unacknowledged: info.NumAckPending, waitingPulls: info.NumWaiting, now: info.TimeStamp,
 		serverTime: info.TimeStamp.Format(time.RFC3339Nano), created: info.Created.Format(time.RFC3339Nano),
 	}
 	if len(info.PriorityGroups) > 0 {
@@ -82,8 +83,8 @@ func (s *consumerState) isPinned() bool {
 // created won't do, because some servers change such times at a restart.
 func (s *consumerState) generation() string {
 	facts := []string{strconv.FormatUint(max(s.config.OptStartSeq, 1), 10)}
-	for _, name := range []string{"mnc.collection", "mnc.filter", "mnc.count", "mnc.field", "mnc.floor"} {
-		facts = append(facts, s.config.Metadata[name])
+	for _, name := range []string{"collection", "filter", "count", "field", "floor", "restored"} {
+		facts = append(facts, s.config.Metadata["mnc."+name])
 	}
 	return strings.Join(facts, "|")
 }

@@ -6,7 +6,7 @@
 // A worker without partitions ends if an event since its creation was outside of its subject filter.
 //
 // A replica rejoins, with a new group, after `mnc workers` has asked it to leave, or if its consumers
-// are gone. It then creates consumers only in a recreated stream, where all changes are new to it.
+// are gone. It then creates consumers only in a stream that is all new to it.
 
 package mnc
 
@@ -51,7 +51,7 @@ type markers struct {
 	lookedUp     sync.Map                // the *publication of other collections, which may be nil
 }
 
-// group stands for a worker's consumers. After join, only the description and joinedStreamS change, so
+// group stands for a worker's consumers. After join, only the description and lastLook change, so
 // the group needs no lock.
 type group struct {
 	options  *workerOptions
@@ -65,8 +65,8 @@ type group struct {
 	partitionsWarning sync.Once
 	keyWarning        sync.Once
 
-	joinedStreamS          int64 // the creation time of the stream in which the joined consumers were last seen
-	firstStreamS           int64 // the creation time of the stream that the replica has left, or else has found first
+	lastLook               *look // at the stream that had the worker's consumers, or else that the replica found first
+	isStreamRecreated      bool  // whether the replica has rejoined in a new stream
 	isRejoining, hasWaited bool
 	absences               int
 }
@@ -81,12 +81,10 @@ func newGroup(options *workerOptions) *group {
 
 // successor returns the group with which the replica rejoins.
 func (g *group) successor() *group {
-	return &group{options: g.options, ackWait: g.options.AckWait, isRejoining: true, firstStreamS: g.joinedStreamS}
+	return &group{options: g.options, ackWait: g.options.AckWait, isRejoining: true, lastLook: g.lastLook}
 }
 
-func (g *group) isStreamRecreated() bool {
-	return g.isRejoining && g.firstStreamS != g.stream().Created.Unix()
-}
+func (g *group) kinship() kinship { return g.lastLook.compare(g.stream()) }
 
 func (g *group) newAPI() *api {
 	return &api{js: g.options.JetStream, stream: g.options.Stream, isStreamKnown: true}
@@ -222,8 +220,8 @@ func (g *group) describe(ctx context.Context, a *api) error {
 		return err
 	}
 	a.isStreamKnown = true
-	if g.firstStreamS == 0 {
-		g.firstStreamS = state.Created.Unix()
+	if g.lastLook == nil {
+		g.lastLook = lookAt(state)
 	}
 	if g.startSeq == 0 {
 		g.startSeq = uint64(state.State.LastSeq) + 1
@@ -273,7 +271,8 @@ func (g *group) join(ctx context.Context) (states []*consumerState, err error) {
 	if err != nil {
 		return nil, err
 	}
-	g.joinedStreamS = g.stream().Created.Unix()
+	g.isStreamRecreated = g.isRejoining && g.kinship() == newStream
+	g.lastLook = lookAt(g.stream())
 	for number, state := range states {
 		g.consumers[number].generation = state.generation()
 	}
@@ -382,15 +381,23 @@ func (g *group) waitForCommand(state *consumerState) error {
 		return nil
 	}
 	g.hasWaited = true
+	g.lastLook.extend(state.now)
 	return unavailable("the worker " + name + " " + problem)
 }
 
 // checkNotDeleted fails unless this replica may create a consumer that is missing.
 func (g *group) checkNotDeleted(name string) error {
-	if !g.isRejoining || g.isStreamRecreated() {
+	var problem string
+	switch {
+	case g.kinship() == copiedStream && (g.isRejoining || g.hasWaited):
+		problem = fmt.Sprintf("the stream was replaced by a backup or a mirror that lacks the consumer %s: "+
+			"start the worker again, and run `mnc workers restart %s --from TIME` with the time up to which "+
+			"it had handled the changes", name, g.options.Name)
+	case g.kinship() == sameStream && g.isRejoining:
+		problem = "the consumer " + name + " was deleted"
+	default:
 		return nil
 	}
-	problem := "the consumer " + name + " was deleted"
 	if g.absences++; g.absences < maxAbsencesAtJoin {
 		return unavailable(problem)
 	}
@@ -444,7 +451,7 @@ func (g *group) createFirst(ctx context.Context, a *api) (*consumerState, error)
 	if err := g.checkNotDeleted(g.options.Name); err != nil {
 		return nil, err
 	}
-	if g.firstStreamS != g.stream().Created.Unix() {
+	if g.kinship() == newStream {
 		g.startSeq = 1 // also for a replica that was still waiting to join
 	}
 	if g.floorSeq = g.stream().State.LastSeq; g.startSeq > uint64(g.floorSeq)+1 {
@@ -581,7 +588,7 @@ func (g *group) watch(ctx context.Context) error {
 func (g *group) confirmStream(ctx context.Context, a *api) error {
 	_, err := g.consumers[0].read(ctx, a)
 	if err == nil {
-		g.joinedStreamS = g.stream().Created.Unix()
+		g.lastLook = lookAt(g.stream())
 	}
 	return err
 }

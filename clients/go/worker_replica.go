@@ -68,6 +68,10 @@ func runReplica(ctx context.Context, g *group) *replica {
 	if r.guard(r.join()); !r.isStopping() {
 		r.serve()
 	}
+	for _, p := range r.partitions {
+		g.lastLook.extend(p.state.now)
+		g.lastLook.extend(time.Unix(0, p.progress.lastNs))
+	}
 	return r
 }
 
@@ -88,7 +92,7 @@ func (r *replica) join() error {
 	}
 	r.scheduler = &scheduler{policy: r.policy, concurrency: concurrency, batchWait: r.options.BatchWait, ackWait: r.group.ackWait}
 	r.report = newReport(r.group.ackWait, r.options.BatchWait+r.options.Timeout)
-	if err == nil && r.group.isStreamRecreated() { // only now, so that a start after OnLost finds consumers
+	if err == nil && r.group.isStreamRecreated { // only now, so that a start after OnLost finds consumers
 		return r.losses.report("the stream was recreated, so it is read from its start")
 	}
 	return err

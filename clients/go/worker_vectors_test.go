@@ -105,6 +105,14 @@ func (r *workerCore) step(name string, argument []byte) any {
 	case "examine":
 		state := decode[*consumerState](r.t, argument)
 		return []any{state.isRestarting, state.generation()}
+	case "compare_streams":
+		streams := decode[struct {
+			Former, Now *streamState
+			Seen        time.Time
+		}](r.t, argument)
+		last := lookAt(streams.Former)
+		last.extend(streams.Seen)
+		return last.compare(streams.Now)
 	case "interrupt":
 		w.interrupt()
 	case "start":

@@ -1,10 +1,11 @@
 // Replay the decisions of the seeded worker model, whose steps generate/worker_model/core.py defines.
 import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
-import { Message } from "./src/delivery.mjs";
+import { Message, StreamState } from "./src/delivery.mjs";
 import { ConsumerState } from "./src/worker/consumer.mjs";
 import { Entry, inStreamOrder } from "./src/worker/entry.mjs";
 import { inherit, markSuspects, toNote } from "./src/worker/handover.mjs";
+import { Look } from "./src/worker/look.mjs";
 import { Policy } from "./src/worker/policy.mjs";
 import { Report } from "./src/worker/report.mjs";
 import { Scheduler } from "./src/worker/scheduler.mjs";
@@ -73,6 +74,12 @@ class Core {
   examine(info) {
     const state = new ConsumerState({ ...info, delivered: {} });
     return [state.isRestarting, state.generation];
+  }
+
+  compare_streams({ former, seen, now }) {
+    const look = new Look(new StreamState(former));
+    look.extend(Date.parse(seen));
+    return look.compare(new StreamState(now));
   }
 
   interrupt() {

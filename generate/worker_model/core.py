@@ -7,16 +7,18 @@ Each client's replay has the counterpart of every method of `Core`.
 import math
 import sys
 from collections.abc import Mapping, Sequence
+from datetime import datetime
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, NamedTuple
 
 sys.path.append(str(Path(__file__).parents[2] / "clients" / "python"))
 from mnc_client import make_change
-from mnc_client.delivery import Delivery
+from mnc_client.delivery import NS, Delivery, StreamState
 from mnc_client.worker import handover
 from mnc_client.worker.consumer import PINNING, ConsumerState
 from mnc_client.worker.entry import Entry
+from mnc_client.worker.look import Look
 from mnc_client.worker.policy import Call, Policy
 from mnc_client.worker.scheduler import Scheduler
 from mnc_client.worker.window import Reading, Window
@@ -96,6 +98,12 @@ class Core:
 
     def _examine(self, info: Json) -> list[Any]:
         return examine(info)
+
+    def _compare_streams(self, streams: Json) -> str:
+        """`former` and `now` are answers to STREAM.INFO, and `seen` is a later time of `former`."""
+        seen_s = int(datetime.fromisoformat(streams["seen"]).timestamp())
+        look = Look.at(StreamState.of(streams["former"])).until(seen_s * NS)
+        return look.compare(StreamState.of(streams["now"]))
 
     def _interrupt(self) -> None:
         self.window.interrupt()

@@ -16,7 +16,7 @@ def records() -> Iterator[Json]:
     """Play all scenarios, and yield the steps of each replica that had something to decide."""
     for name, cores, settings in _runs():
         for number, core in enumerate(cores):
-            if any(it[1] in {"receive", "examine"} for it in core.steps):
+            if any(it[1] in {"receive", "examine", "compare_streams"} for it in core.steps):
                 steps = [*_without_repeats(core.steps)]
                 yield {"name": f"{name}, replica {number}", **settings._asdict(), "steps": steps}
 
@@ -189,6 +189,16 @@ def _restart_during_a_slow_call(world: World) -> None:
     world.publish("def")
 
 
+def _stream_that_is_lost_twice(world: World) -> None:
+    """Restore a consumer that differs from the lost one only in `mnc.restored`."""
+    for _ in range(2):
+        world.publish("ab")
+        world.run(1)
+        world.lose_stream()
+        world.run(1)
+    world.publish("cd")
+
+
 def _random_faults(world: World) -> None:
     world.run_with_faults(25)
 
@@ -218,5 +228,6 @@ _SCENARIOS: Final[Sequence[tuple[Callable[[World], None], Settings, int]]] = (
     (_snapshots_behind_a_bad_change, _BATCHES, 1),
     (_snapshots_behind_a_bad_change, _BATCHES._replace(concurrency=1), 1),
     (_restart_during_a_slow_call, _CONCURRENT, 2),
+    (_stream_that_is_lost_twice, _CONCURRENT, 1),
     (_random_faults, _BATCHES._replace(ack_wait_s=10), 2),
 )

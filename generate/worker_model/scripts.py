@@ -178,7 +178,7 @@ def _a_busy_document_is_acknowledged_in_two_round_trips(it: ScriptedReplica) -> 
 
 
 @SCRIPTS.append
-def _the_shutdown_of_an_older_client_makes_no_suspects(it: ScriptedReplica) -> None:
+def _a_shutdown_without_a_handover_note_makes_no_suspects(it: ScriptedReplica) -> None:
     it.metadata = {"mnc.progress": "4 0 0 2 0"}
     it.receive("ab", after=4, count=3)
     it.confirm(2, 2, after=4)
@@ -250,3 +250,32 @@ def _a_rate_limit_pauses_for_at_most_an_hour(it: ScriptedReplica) -> None:
     it.start()
     it.step("limit_rate", {"call": 0, "wait_s": 1e9})
     _expect(it.step("start"), [[], 3600])
+
+
+@SCRIPTS.append
+def _a_stream_is_only_new_if_it_begins_after_the_last_look(it: ScriptedReplica) -> None:
+    def time(second: int) -> str:
+        return f"2026-01-01T00:00:{second:02}Z"
+
+    def stream(created: int, first: int | None, now: int) -> Mapping[str, Any]:
+        limits = dict.fromkeys(("max_age", "max_msgs", "max_bytes", "max_msgs_per_subject"), 0)
+        state = {"first_seq": 1, "last_seq": 1, "first_ts": time(first or 0)}
+        return {
+            "config": limits | {"discard": "old", "retention": "limits"},
+            "state": state | {"messages": int(first is not None)},
+            "created": time(created),
+            "ts": time(now),
+        }
+
+    for created, first, seen, expected in (
+        (1, 30, 0, "same"),  # retention has removed all that the replica saw
+        (30, 31, 0, "new"),
+        (30, None, 0, "new"),  # an empty stream
+        (5, 2, 0, "copy"),  # a mirror
+        (30, 2, 0, "copy"),  # a backup
+        (5, 15, 15, "copy"),  # the mirror begins with a message that was delivered since
+        (5, 16, 15, "new"),
+    ):
+        former, now = stream(1, 2, now=10), stream(created, first, now=40)
+        found = it.step("compare_streams", {"former": former, "seen": time(seen), "now": now})
+        _expect(found, expected)

@@ -74,6 +74,12 @@ class World:
 
         self.command = command()
 
+    def lose_stream(self) -> None:
+        """Replace the stream by an empty one, in which `mnc` has restored the consumer."""
+        self.consumer.keys.clear()
+        self.consumer.create(1)
+        self.consumer.metadata |= {"mnc.floor": "0", "mnc.restored": str(self.now_s)}
+
     def run(self, seconds: float) -> None:
         """Advance the clock."""
         for _ in range(round(seconds / _TICK_S)):

@@ -22,7 +22,7 @@ export const PINNING = {
 
 /** @typedef {Record<string, any>} Config */
 
-const FIXED_NOTES = ["mnc.collection", "mnc.filter", "mnc.count", "mnc.field", "mnc.floor"];
+const FIXED_NOTES = ["collection", "filter", "count", "field", "floor", "restored"];
 
 /** The consumer that the replica has joined no longer exists, so the replica joins again. */
 export class ReplacedError extends Error {}
@@ -48,9 +48,14 @@ export class ConsumerState {
     this.created = info.created;
   }
 
+  /** The server's time; 0 if it hasn't sent one. */
+  get nowMs() {
+    return Date.parse(String(this.serverTime)) || 0;
+  }
+
   /** Whether `mnc workers` wants the replicas to stay away, so that it can take over. */
   get isRestarting() {
-    return Date.parse(String(this.serverTime)) < Number(this.metadata["mnc.restart"]) * 1000;
+    return this.nowMs < Number(this.metadata["mnc.restart"]) * 1000;
   }
 
   /**
@@ -58,7 +63,7 @@ export class ConsumerState {
    * do, because some servers change such times at a restart.
    */
   get generation() {
-    const notes = FIXED_NOTES.map((name) => this.metadata[name] ?? "");
+    const notes = FIXED_NOTES.map((name) => this.metadata[`mnc.${name}`] ?? "");
     return [this.config.opt_start_seq ?? 1, ...notes].join("|");
   }
 }

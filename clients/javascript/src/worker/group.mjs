@@ -6,7 +6,7 @@
 // A worker without partitions ends if an event since its creation was outside of its subject filter.
 //
 // A replica *rejoins*, with a new group, after `mnc workers` has asked it to leave, or if its consumers
-// are gone. It then creates consumers only in a recreated stream, where all changes are new to it.
+// are gone. It then creates consumers only in a stream that is all new to it.
 
 import { setTimeout as sleep } from "node:timers/promises";
 import { isDeepStrictEqual } from "node:util";
@@ -18,6 +18,7 @@ import { covers, toName } from "../names.mjs";
 import { Partitions, findPublication, isForeign, warnOfUnpublished } from "../publication.mjs";
 import { Api } from "../session.mjs";
 import { Consumer, PINNING, resized } from "./consumer.mjs";
+import { Look } from "./look.mjs";
 import { now } from "./waiting.mjs";
 
 /** @import { DeliveredChange } from "../change.mjs" */
@@ -42,8 +43,8 @@ export class Group {
   partitions = new Partitions("", 1);
   /** The stream's end when the worker was created. What was removed before is not a loss. */
   floorSeq = 0;
-  /** The creation time of the stream in which the joined consumers were last seen. */
-  joinedStreamS = 0;
+  /** Whether the replica has rejoined in a new stream. */
+  isStreamRecreated = false;
   /** @type {Map<string, Publication>} Of the named collections, as far as they have markers. */
   publications = new Map();
   /** @type {Map<string, Promise<Publication | null>>} */
@@ -55,8 +56,6 @@ export class Group {
   #hasWarnedOfKey = false;
   #hasWaited = false;
   #absences = 0;
-  /** The creation time of the stream that the replica has left, or else has found first. */
-  #firstStreamS;
   #isRejoining;
   /** 0 for a start from now, until the stream has answered. */
   #startSeq;
@@ -69,16 +68,17 @@ export class Group {
    * @param {string} stream
    * @param {Options} options
    * @param {AbortSignal} stopping Ends the group's requests and pauses.
-   * @param {number} [formerStreamS] The previous group's `joinedStreamS` if the replica rejoins.
+   * @param {Look} [lastLook] The previous group's, if the replica rejoins.
    */
-  constructor(connection, stream, options, stopping, formerStreamS) {
+  constructor(connection, stream, options, stopping, lastLook) {
     this.connection = connection;
     this.stream = stream;
     this.name = options.name;
     this.ackWaitMs = options.ackWaitMs;
     this.consumers = [new Consumer(this.name)];
-    this.#firstStreamS = formerStreamS;
-    this.#isRejoining = formerStreamS !== undefined;
+    /** At the stream that had the worker's consumers, or else that the replica found first. */
+    this.lastLook = lastLook;
+    this.#isRejoining = lastLook !== undefined;
     this.#startSeq = options.fromNow ? 0 : options.startSequence || 1;
     this.#options = options;
     this.#order = options.orderBy ? "custom" : "subject";
@@ -115,8 +115,8 @@ export class Group {
     return Math.min(QUIET_MS, this.streamState.maxAgeMs / 5);
   }
 
-  get isStreamRecreated() {
-    return this.#isRejoining && this.#firstStreamS !== this.streamState.createdS;
+  get #kinship() {
+    return this.lastLook?.compare(this.streamState);
   }
 
   /**
@@ -241,7 +241,8 @@ export class Group {
       await this.retry((api) => this.#describe(api));
       states = await this.retry((api) => this.#tryJoin(api));
     }
-    this.joinedStreamS = this.streamState.createdS;
+    this.isStreamRecreated = this.#isRejoining && this.#kinship === "new";
+    this.lastLook = new Look(this.streamState);
     for (const [number, state] of states.entries()) {
       this.consumers[number].generation = state.generation;
     }
@@ -263,7 +264,7 @@ export class Group {
   async #describe(api) {
     const state = await api.streamState();
     api.isStreamKnown = true;
-    this.#firstStreamS ??= state.createdS;
+    this.lastLook ??= new Look(state);
     this.#startSeq ||= state.lastSeq + 1;
     this.#remember(state, await this.#readMarkers(api, state));
   }
@@ -346,7 +347,7 @@ export class Group {
    *
    * @param {ConsumerState} state
    */
-  #waitForCommand({ isRestarting, metadata }) {
+  #waitForCommand({ isRestarting, metadata, nowMs }) {
     const [{ text }, noted] = [this.#options.selection, metadata["mnc.collection"] ?? ""];
     // Lists without a common entry suggest two services that have chosen the same name.
     const isRelated =
@@ -360,6 +361,7 @@ export class Group {
         `\`mnc workers set-collections ${this.name} '${text}'\``;
     } else return;
     this.#hasWaited = true;
+    this.lastLook?.extend(nowMs);
     throw new UnavailableError(`the worker ${this.name} ${problem}`);
   }
 
@@ -369,8 +371,15 @@ export class Group {
    * @param {Consumer} consumer
    */
   #checkNotDeleted({ name }) {
-    if (!this.#isRejoining || this.isStreamRecreated) return;
-    const problem = `the consumer ${name} was deleted`;
+    let problem;
+    if (this.#kinship === "copy" && (this.#isRejoining || this.#hasWaited)) {
+      problem =
+        `the stream was replaced by a backup or a mirror that lacks the consumer ${name}: start ` +
+        `the worker again, and run \`mnc workers restart ${this.name} --from TIME\` with the ` +
+        "time up to which it had handled the changes";
+    } else if (this.#kinship === "same" && this.#isRejoining) {
+      problem = `the consumer ${name} was deleted`;
+    } else return;
     throw ++this.#absences < MAX_ABSENCES ? new UnavailableError(problem) : workLost(problem);
   }
 
@@ -417,9 +426,7 @@ export class Group {
     }
     if (this.#isRejoining || this.#hasWaited) await this.#describe(api);
     this.#checkNotDeleted(this.consumers[0]);
-    if (this.#firstStreamS !== this.streamState.createdS) {
-      this.#startSeq = 1; // also for a replica that was still waiting to join
-    }
+    if (this.#kinship === "new") this.#startSeq = 1; // also for a replica that was waiting to join
     this.floorSeq = this.streamState.lastSeq;
     if (this.#startSeq > this.floorSeq + 1) {
       throw new RangeError(`the start is beyond the stream's last sequence ${this.floorSeq}`);
@@ -530,7 +537,7 @@ export class Group {
       const isSame = this.streamState.isClustered && (await this.retry((api) => this.#glance(api)));
       if (!isSame) await this.retry((api) => this.#describe(api));
       await this.retry((api) => this.consumers[0].read(api)); // never returns in a recreated stream
-      this.joinedStreamS = this.streamState.createdS;
+      this.lastLook = new Look(this.streamState);
       await this.retry((api) => this.#checkSubjects(api));
     }
   }

@@ -2,6 +2,7 @@
 
 import { setMaxListeners } from "node:events";
 import { setImmediate as immediate } from "node:timers/promises";
+import { toMs } from "../delivery.mjs";
 import { Calls } from "./calls.mjs";
 import { ReplacedError } from "./consumer.mjs";
 import { Group } from "./group.mjs";
@@ -18,6 +19,7 @@ import { after, now, unless } from "./waiting.mjs";
 
 /** @import { NatsConnection } from "../session.mjs" */
 /** @import { Attempts } from "./attempts.mjs" */
+/** @import { Look } from "./look.mjs" */
 /** @import { Options } from "./options.mjs" */
 /** @import { WorkerState } from "./state.mjs" */
 /** @import { Window } from "./window.mjs" */
@@ -59,12 +61,12 @@ export class Replica {
    * @param {string} stream
    * @param {Options} options
    * @param {WorkerState} state
-   * @param {number} [formerStreamS] The previous group's `joinedStreamS` if the replica rejoins.
+   * @param {Look} [lastLook] The previous group's, if the replica rejoins.
    */
-  constructor(connection, stream, options, state, formerStreamS) {
+  constructor(connection, stream, options, state, lastLook) {
     this.options = options;
     this.state = state;
-    this.group = new Group(connection, stream, options, this.stopping, formerStreamS);
+    this.group = new Group(connection, stream, options, this.stopping, lastLook);
     this.policy = new Policy(options.retryDelayMs, options.maxAttempts);
     this.calls = new Calls(options);
     this.ordering = new Ordering(options, this.calls);
@@ -80,6 +82,9 @@ export class Replica {
     while (this.#tasks.size) await Promise.all(this.#tasks);
     signal?.removeEventListener("abort", stop);
     clearTimeout(this.#timer);
+    for (const { state, progress } of this.partitions) {
+      this.group.lastLook?.extend(state.nowMs, toMs(progress.lastStoredNs));
+    }
     this.partitions = [];
     if (this.#thrown) throw this.#thrown.error;
   }

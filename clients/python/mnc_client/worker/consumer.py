@@ -30,7 +30,7 @@ PINNING: Final[Mapping[str, object]] = {
 
 Config = dict[str, Any]
 
-_FIXED_NOTES: Final = ("mnc.collection", "mnc.filter", "mnc.count", "mnc.field", "mnc.floor")
+_FIXED_NOTES: Final = ("collection", "filter", "count", "field", "floor", "restored")
 
 
 class ReplacedError(Exception):
@@ -73,6 +73,11 @@ class ConsumerState(NamedTuple):
         return self.config.get("metadata") or {}
 
     @property
+    def now_ns(self) -> int:
+        """The server's time; 0 if it hasn't sent one."""
+        return int(datetime.fromisoformat(at).timestamp() * NS) if (at := self.server_time) else 0
+
+    @property
     def is_pinned(self) -> bool:
         return self.config.get("priority_groups") == [PRIORITY_GROUP]
 
@@ -80,9 +85,7 @@ class ConsumerState(NamedTuple):
     def is_restarting(self) -> bool:
         """Whether `mnc workers` wants the replicas to stay away, so that it can take over."""
         until_s = self.metadata.get("mnc.restart", "")
-        if not until_s.isdecimal():
-            return False
-        return datetime.fromisoformat(self.server_time).timestamp() < int(until_s)
+        return until_s.isdecimal() and self.now_ns < int(until_s) * NS
 
     @property
     def generation(self) -> str:
@@ -90,7 +93,7 @@ class ConsumerState(NamedTuple):
 
         `created` won't do, because some servers change such times at a restart.
         """
-        notes = (self.metadata.get(name, "") for name in _FIXED_NOTES)
+        notes = (self.metadata.get(f"mnc.{name}", "") for name in _FIXED_NOTES)
         return "|".join([str(self.config.get("opt_start_seq", 1)), *notes])
 
 

@@ -40,6 +40,8 @@ export class ConsumerState {
     pin: string;
     serverTime: string;
     created: string;
+    /** The server's time; 0 if it hasn't sent one. */
+    get nowMs(): number;
     /** Whether `mnc workers` wants the replicas to stay away, so that it can take over. */
     get isRestarting(): boolean;
     /**

@@ -13,17 +13,17 @@ export class Group {
      * @param {string} stream
      * @param {Options} options
      * @param {AbortSignal} stopping Ends the group's requests and pauses.
-     * @param {number} [formerStreamS] The previous group's `joinedStreamS` if the replica rejoins.
+     * @param {Look} [lastLook] The previous group's, if the replica rejoins.
      */
-    constructor(connection: NatsConnection, stream: string, options: Options, stopping: AbortSignal, formerStreamS?: number);
+    constructor(connection: NatsConnection, stream: string, options: Options, stopping: AbortSignal, lastLook?: Look);
     /** Known after `findStream`. */
     streamState: StreamState;
     /** An unpartitioned worker has one partition, whose pattern lists its filters with spaces. */
     partitions: Partitions;
     /** The stream's end when the worker was created. What was removed before is not a loss. */
     floorSeq: number;
-    /** The creation time of the stream in which the joined consumers were last seen. */
-    joinedStreamS: number;
+    /** Whether the replica has rejoined in a new stream. */
+    isStreamRecreated: boolean;
     /** @type {Map<string, Publication>} Of the named collections, as far as they have markers. */
     publications: Map<string, Publication>;
     connection: NatsConnection;
@@ -31,6 +31,8 @@ export class Group {
     name: string;
     ackWaitMs: number;
     consumers: Consumer[];
+    /** At the stream that had the worker's consumers, or else that the replica found first. */
+    lastLook: Look | undefined;
     /**
      * Each task needs an Api of its own, because a failure releases all of an Api's consumers.
      *
@@ -48,7 +50,6 @@ export class Group {
     retry<T>(action: (api: Api) => Promise<T>, signal?: AbortSignal): Promise<T>;
     /** How often to look at the stream and the consumers while nothing happens. */
     get intervalMs(): number;
-    get isStreamRecreated(): boolean;
     /**
      * Return the filters for reading events, spelled as the user's permissions have them.
      *
@@ -100,6 +101,7 @@ import { Partitions } from "../publication.mjs";
 import type { Publication } from "../publication.mjs";
 import type { NatsConnection } from "../session.mjs";
 import { Consumer } from "./consumer.mjs";
+import { Look } from "./look.mjs";
 import type { DeliveredChange } from "../change.mjs";
 import type { ConsumerState } from "./consumer.mjs";
 import type { Options } from "./options.mjs";

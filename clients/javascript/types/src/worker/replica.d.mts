@@ -5,9 +5,9 @@ export class Replica {
      * @param {string} stream
      * @param {Options} options
      * @param {WorkerState} state
-     * @param {number} [formerStreamS] The previous group's `joinedStreamS` if the replica rejoins.
+     * @param {Look} [lastLook] The previous group's, if the replica rejoins.
      */
-    constructor(connection: NatsConnection, stream: string, options: Options, state: WorkerState, formerStreamS?: number);
+    constructor(connection: NatsConnection, stream: string, options: Options, state: WorkerState, lastLook?: Look);
     /** @type {Partition[]} */
     partitions: Partition[];
     /** Known once there are partitions. */
@@ -69,3 +69,4 @@ import { Policy } from "./policy.mjs";
 import { Calls } from "./calls.mjs";
 import { Ordering } from "./ordering.mjs";
 import type { NatsConnection } from "../session.mjs";
+import type { Look } from "./look.mjs";
