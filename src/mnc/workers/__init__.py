@@ -21,5 +21,5 @@ durable consumer is treated as a worker with one partition.
 | `restart` | finds out what a new start would skip or repeat |
 | `selection` | the plan for another list of collections |
 | `takeover` | gets the running replicas to leave, and waits for their calls |
-| `requests` | skips changes, and deletes or replaces consumers |
+| `requests` | skips changes, and creates, deletes or replaces consumers |
 """

@@ -82,9 +82,11 @@ def _users(*, password="first-password", denied="nothing"):  # noqa: S107
     return f"authorization: {{users: [{own}, {{user: test, password: test}}]}}\nno_auth_user: test"
 
 
+_LOGIN = {"NATS_USER": "mnc", "NATS_PASSWORD": "first-password"}
+
+
 def _start_with_login(scene):
-    login = {"NATS_USER": "mnc", "NATS_PASSWORD": "first-password"}
-    scene.deploy(nats_server=scene.start_nats(extra_config=_users()), **login).start()
+    scene.deploy(nats_server=scene.start_nats(extra_config=_users()), **_LOGIN).start()
 
 
 @incident("nats_rejects", "denies publishing", **_OUTAGE)
@@ -479,7 +481,8 @@ def stream_purged_while_a_worker_is_stuck(scene):
 
 @incident("consumer_lost_events", "mailer")
 def worker_misses_the_automatic_snapshot_after_a_lost_stream(scene):
-    _write_for_a_stopped_worker(scene, MONGO_SNAPSHOT="when_needed")
+    server = scene.start_nats(extra_config=_users(denied="$JS.API.CONSUMER.CREATE.*.mailer"))
+    _write_for_a_stopped_worker(scene, nats_server=server, MONGO_SNAPSHOT="when_needed", **_LOGIN)
     scene.ask_stream("STREAM.DELETE")
     snapshots = lambda: len(scene.instance.log("snapshot.completed"))  # noqa: E731
     wait_until(lambda: snapshots() > 1, timeout_s=60, what="the automatic snapshot")
