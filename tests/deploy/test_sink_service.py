@@ -63,8 +63,8 @@ def test_the_launcher_script_passes_shellcheck():
     [
         ([], [*_HTTP, "--schema=sink", *_COLLECTIONS]),
         (["--verify"], ["--schema=sink", "--verify", *_COLLECTIONS]),
-        (["--view", "--stream=a"], ["--schema=sink", "--view", "--stream=a", *_COLLECTIONS]),
-        (["--view", "--", "-a"], ["--schema=sink", "--view", "--", "-a"]),
+        (["--verify", "--stream=a"], ["--schema=sink", "--verify", "--stream=a", *_COLLECTIONS]),
+        (["--verify", "--", "-a"], ["--schema=sink", "--verify", "--", "-a"]),
         (["--verify", "users"], ["--schema=sink", "--verify", "users"]),
     ],
 )
@@ -103,9 +103,9 @@ def test_the_launcher_accepts_a_space_between_an_option_and_its_value(launch, se
     Each line of the `arguments` file becomes one argument, and the sink would take an argument with
     a space for a collection name. Lines after `--` are passed on unchanged.
     """
-    lines = ["--schema analytics", "--http-port\t 3100", "--view ", "--", "--a name"]
+    lines = ["--schema analytics", "--http-port\t 3100", "--verify ", "--", "--a name"]
     (settings / "arguments").write_text("\n".join(lines))
-    assert launch()[0] == ["--schema=analytics", "--http-port=3100", "--view", "--", "--a name"]
+    assert launch()[0] == ["--schema=analytics", "--http-port=3100", "--verify", "--", "--a name"]
     assert "--http-port=3100" not in launch("--verify")[0]
 
 

@@ -22,7 +22,7 @@ create index amounts on stock_0 (((document->>'amount')::int));
 
 _REPORT = """
 select customers.country, to_char(placed at time zone 'UTC', 'YYYY-MM'), count(*), sum(total)
-from orders_view as orders join customers_view as customers on customers._id = orders.customer
+from analytics.orders join analytics.customers on customers._id = orders.customer
 where paid group by 1, 2
 """
 
@@ -105,11 +105,11 @@ def test_a_sales_report_is_the_same_in_postgres_and_mongodb_after_crashes(
         shop = _Shop(db, rng)
         shop.trade(has_odd_stock=False)
         world.deployment.start_ready()
-        sink = world.monitored_sink("*")
+        sink = world.monitored_sink("*", "--view-schema=analytics")
         sink.wait_for("the table is complete", times=20)
         sessions = "select count(*) from pg_stat_activity where application_name = 'mnc-postgres'"
-        assert world.query(sessions) <= [(4,)]
-        world.query(world.views("*"))
+        assert world.query(sessions) <= [(5,)]
+        world.wait_for_rows("select exists (table analytics.orders)", [(True,)])
         world.query(_RULES)
         db.stock_0.insert_one({"_id": "odd", "amount": "unknown"})
 
@@ -126,7 +126,7 @@ def test_a_sales_report_is_the_same_in_postgres_and_mongodb_after_crashes(
             if victim == "sink":
                 sink.kill()
                 shop.trade()
-                sink = world.monitored_sink("*")
+                sink = world.monitored_sink("*", "--view-schema=analytics")
             elif victim == "postgres":
                 postgres.crash()
                 shop.trade()

@@ -2,7 +2,6 @@
 
 import json
 import re
-import subprocess
 import sys
 from contextlib import ExitStack
 from pathlib import Path
@@ -135,11 +134,6 @@ class World:
         sink = self.sink("--http-host=127.0.0.1", f"--http-port={port}", *arguments, **env)
         sink.http_port = port
         return sink
-
-    def views(self, *collections):
-        """Return what `--view` prints."""
-        command = [*SINK, "--view", *collections]
-        return subprocess.run(command, env=self.env, stdout=subprocess.PIPE, check=True).stdout
 
     def url_of(self, role):
         """Create a role with a password, and return the URL with which it logs in."""

@@ -16,7 +16,7 @@ Changes flow from `mnc_client.changes` through `plan`, which reduces a batch to 
     source, owner           a table's collection, and whether the table is another's
     schema, legacy          finding, creating and upgrading the tables
     verify                  `--verify`
-    views                   `--view-schema` and `--view`
+    views                   `--view-schema`
     pool, nats_connection   the connections; `mnc_nats_login` has what is shared with mnc
     environment             their settings, from variables, secret files and NATS_CONTEXT
     urls                    the URL of Postgres, in which a password may lack its percent-encoding

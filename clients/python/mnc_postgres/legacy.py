@@ -172,9 +172,11 @@ def is_checked(row: Mapping[str, Any]) -> bool:
     """Return whether a progress row's `has_rows` and the changes that were set aside are current.
 
     A writer that maintains neither moves `position` without `checked_position`. The last release
-    applies this test too, so every write has to set both columns.
+    also distrusts a row without `checked_position`, so every write has to set both columns.
     """
-    return bool(row.get("checked_position", row.get("position")) == row.get("position"))
+    if row.get("checked_position") is None:
+        return "checked_position" not in row or row.get("has_rows") is not None
+    return bool(row["checked_position"] == row["position"])
 
 
 def was_complete(row: Mapping[str, Any]) -> bool:

@@ -42,9 +42,6 @@ class Options:
     http_port: int | None
     verify: bool
     every_row: bool
-    view: bool
-    stores_columns: bool | None
-    """None if the user hasn't chosen."""
 
     def nats_url(self, default: str = _DEFAULT_NATS_URL) -> str:
         """Return the URL of NATS, which may be in a file. Raises LoginError."""
@@ -91,6 +88,7 @@ def _parser(environment: Mapping[str, str]) -> argparse.ArgumentParser:
         description="Replicate the MongoDB collections that mnc publishes to Postgres tables.",
         epilog=_EPILOG,
         formatter_class=argparse.RawDescriptionHelpFormatter,
+        allow_abbrev=False,  # or `--view users` would name a schema for `--view-schema`
     )
     add = parser.add_argument
     add(
@@ -127,25 +125,12 @@ def _parser(environment: Mapping[str, str]) -> argparse.ArgumentParser:
     add("--table", metavar="NAME", help="the table of a single collection; default: its name")
     add("--http-port", type=int, metavar="PORT", help="serve /livez, /readyz and /metrics")
     add("--http-host", metavar="HOST", help="the address for --http-port; default: all")
-    actions = parser.add_mutually_exclusive_group()
-    actions.add_argument(
+    add(
         "--verify",
         action="store_true",
         help="compare the tables with the stream, list the rows that differ, and exit",
     )
-    actions.add_argument(
-        "--view",
-        action="store_true",
-        help="print SQL that creates a view with typed columns for each table, and exit",
-    )
     add("--every-row", action="store_true", help="with --verify, fail if any row can't be compared")
-    add(
-        "--stored-columns",
-        dest="stores_columns",
-        action=argparse.BooleanOptionalAction,
-        help="with --view, add generated columns for dates and decimals to the tables, which "
-        "rewrites them and makes reports faster; default: only say where that would help",
-    )
     add("--version", action="version", version=f"%(prog)s {_version()}")
     return parser
 
@@ -180,9 +165,6 @@ def parse(arguments: Sequence[str], environment: Mapping[str, str]) -> Options:
         parser.error(f"--http-port takes a number from 1 to 65535, not {options.http_port}")
     if options.every_row and not options.verify:
         parser.error("--every-row only works with --verify")
-    if options.stores_columns is not None and not options.view:
-        option = "--stored-columns" if options.stores_columns else "--no-stored-columns"
-        parser.error(f"{option} only works with --view")
     names = [name for each in selection.names for name in names_of(options.table_of(each))]
     if twice := next((name for name in names if names.count(name) > 1), None):
         parser.error(f"two tables would be called {twice}; choose another name with --table")

@@ -1,4 +1,4 @@
-"""Check that a table belongs to a collection, before it is written, verified or given a view.
+"""Check that a table belongs to a collection, before it is written or verified.
 
 The progress row names the owner. If it has no name, its position is the evidence.
 """
@@ -26,28 +26,20 @@ class OtherOwnerError(NameTakenError):
             if owner
             else "another collection (according to its stored position)"
         )
-        self.fact = f"the table {names.table} belongs to {whose}, not to {collection}"
+        self._fact = f"the table {names.table} belongs to {whose}, not to {collection}"
         super().__init__(
-            f"{self.fact}. To replace its rows, stop its sink and run "
+            f"{self._fact}. To replace its rows, stop its sink and run "
             f"`delete from {names.quoted['progress']}`. To keep them, use another table"
         )
 
     def for_readers(self) -> str:
         """Return the message for a command that doesn't write the table."""
-        return f"{self.fact}; pass the same collection, --stream, --schema and --table as its sink"
+        return f"{self._fact}; pass the same collection, --stream, --schema and --table as its sink"
 
 
 def _owner_in(row: Mapping[str, Any]) -> str:
     """Return the table's collection, with its database if that is known; empty if neither is."""
     return qualified(row["collection"], row.get("database")) if row.get("collection") else ""
-
-
-def check_owner_by_name(collection: str, layout: Layout, row: Mapping[str, Any]) -> None:
-    """Raise OtherOwnerError if the names alone, without NATS, show another owner."""
-    owner = _owner_in(row)
-    database = next((it.partition(".")[0] for it in (owner, collection) if "." in it), None)
-    if owner and qualified(owner, database) != qualified(collection, database):
-        raise OtherOwnerError(layout, owner, collection)
 
 
 async def check_owner(source: Source, layout: Layout, row: Mapping[str, Any]) -> None:

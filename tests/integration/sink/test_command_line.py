@@ -6,6 +6,7 @@ import pytest
 from mnc_postgres.environment import read_secret
 from mnc_postgres.errors import LoginError
 from mnc_postgres.metrics import render_metrics
+from mnc_postgres.options import parse
 from mnc_postgres.plan import Progress
 from mnc_postgres.selection import Selection
 from mnc_postgres.status import TableStatus
@@ -75,3 +76,10 @@ def test_a_standby_only_reports_its_state_and_a_writer_every_metric():
         "rows_set_aside": "2.0",
         "changes_applied_total": "0.0",
     }
+
+
+def test_view_is_not_taken_for_an_abbreviation_of_view_schema(capsys):
+    """The command would begin to replicate `orders`, with its views in a schema `users`."""
+    with pytest.raises(SystemExit):
+        parse(["--view", "users", "orders"], {})
+    assert "unrecognized arguments: --view" in capsys.readouterr().err

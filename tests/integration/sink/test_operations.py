@@ -261,9 +261,8 @@ def test_a_sink_with_a_glob_follows_collections_as_they_are_created_and_dropped(
 def test_a_table_name_conflict_affects_only_that_collection_and_ends_when_it_is_dropped(make_world):
     """The Postgres sink stops only `movies` if an unrelated table already has that name.
 
-    For `users`, the sink still checks the table (it warns about a cascading foreign key), and
-    `--view` still generates a view. Dropping the MongoDB collection `movies` ends the conflict, and
-    the sink becomes ready.
+    For `users`, the sink still checks the table (it warns about a cascading foreign key).
+    Dropping the MongoDB collection `movies` ends the conflict, and the sink becomes ready.
     """
     world = make_world(MONGO_WATCH_COLLECTIONS="*")
     world.query(
@@ -278,8 +277,6 @@ def test_a_table_name_conflict_affects_only_that_collection_and_ends_when_it_is_
     sink = world.monitored_sink("*")
     sink.wait_for("the foreign key users_likes_fkey")
     _wait_for_state(sink, "movies", "stopped")
-    views = world.sink("*", "--view")
-    assert (views.exit_code(), '"users_view"' in views.said) == (1, True)
     world.deployment.db["movies"].drop()
     wait_until(lambda: sink.get("/readyz").is_success, timeout_s=TIMEOUT_S, what="readiness")
 
@@ -341,9 +338,8 @@ def test_a_sink_refuses_to_use_a_table_that_belongs_to_another_collection(make_w
         sink = world.sink(collection, "--table=users", f"--stream={where.deployment.stream}")
         assert (sink.exit_code(), "belongs to the collection" in sink.said) == (1, True)
         owner.kill()
-    for action in "--verify", "--view":
-        reader = world.sink("movies", "--table=users", action)
-        assert (reader.exit_code(), "belongs to the collection" in reader.said) == (1, True)
+    reader = world.sink("movies", "--table=users", "--verify")
+    assert (reader.exit_code(), "belongs to the collection" in reader.said) == (1, True)
     assert world.query("select id, complete from users, users_progress") == [("1", True)]
     world.query("update users_progress set database = null")
     owner = world.sink(f"{world.deployment.database}.users", "--table=users")

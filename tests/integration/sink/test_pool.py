@@ -118,7 +118,7 @@ def test_the_sink_refuses_to_write_through_a_transaction_pooler_and_changes_no_s
     """Behind PgBouncer in transaction mode, the Postgres sink shares sessions with other clients.
 
     Writing needs session-level locks and timeouts, so the sink fails without changing any session's
-    settings. Read-only connections, as for `--view` and `--verify`, do work.
+    settings. Read-only connections, as for `--verify`, do work.
     """
     changed = (
         "select name from pg_settings where source = 'session' and name ~ 'timeout'"

@@ -217,9 +217,8 @@ def test_the_sink_converts_a_json_table_that_the_last_release_can_then_take_over
         create view report as select document from users""",
         as_tenant=True,
     )
-    for action in "--verify", "--view":
-        reader = world.sink("users", action)
-        assert (reader.exit_code(), "converts them to jsonb" in reader.said) == (1, True)
+    reader = world.sink("users", "--verify")
+    assert (reader.exit_code(), "converts them to jsonb" in reader.said) == (1, True)
     blocked = world.sink("users", "movies")
     blocked.wait_for("view report depends on")
     blocked.wait_for("movies: the table is complete")

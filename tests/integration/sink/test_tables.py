@@ -368,6 +368,14 @@ def test_a_rejected_change_is_not_retried_after_an_older_sink_version_wrote_to_t
     assert writer.query("select complete, set_aside from users_progress") == [(False, 0)]
 
 
+def test_a_rejected_change_is_kept_if_the_progress_row_has_no_checked_position(writer):
+    writer.query(_UNIQUE["not null"])
+    writer.write("clear", ("a", {}))
+    writer.query("update users_progress set checked_position = null")
+    writer.start()
+    assert (writer.table.set_aside, writer.table.progress.complete) == (1, True)
+
+
 def test_a_truncated_table_is_noticed_even_after_a_restart(writer):
     """The Postgres sink detects a `TRUNCATE` of its table, both on a write and at startup.
 
@@ -782,7 +790,7 @@ def test_a_snapshot_that_began_before_a_replacement_does_not_complete_the_table(
     assert (writer.documents, writer.table.progress.complete) == (new, True)
 
 
-def test_a_bookmark_of_the_last_release_does_not_count_the_rename_as_a_snapshot(writer):
+def test_an_older_bookmark_does_not_count_the_rename_as_a_snapshot(writer):
     """Version 0.6.0 stored the rename's sequence number as the beginning of a snapshot."""
     writer.write(("a", {}))
     writer.write("rename")

@@ -1,22 +1,19 @@
-"""Typed views of the tables, in two forms.
+"""Typed views of the tables.
 
 With `--view-schema`, the sink keeps a schema of views that follow the documents. Triggers convert
 each document once, when it is written, into *typed rows*, of which the views are projections. They
 also note the documents that don't *fit* the plan. Postgres counts the shapes of those, and the plan
 grows to hold them. Where typed rows can't be kept, a view *converts* the documents at each read.
 
-`--view` prints one flat view for each table, which its user may edit.
-
     keeper                  when to grow a plan and to change a view, beside the replication
     census                  which forms of values the documents have at which paths
-    plan                    the names and types of views and columns, for both forms
+    plan                    the names and types of views and columns
     definition              the SQL that converts documents to a view's rows, and checks their fit
     triggers                the SQL of the typed tables, and of the triggers that write them
     typed_rows              creating, changing and filling the typed tables
     catalog                 the recorded plans, which change together with their views
     reports                 when a view can change without harming a report
-    printed, stored_columns `--view`, and generated columns for its slow conversions
-    tuning                  the statistics of `--view`, and its index for `_id`
+    tuning                  removing the statistics and the index of older sinks
     conversions, quoting    the SQL that converts a value, and that quotes a name
     check                   the part of `--verify` that concerns views
 """

@@ -57,12 +57,7 @@ _EXPRESSIONS: Final = {
         end
     end""",
     "boolean": "case value when 'true' then true when 'false' then false end",
-    "any_text": f"""coalesce(
-        {_WRAPPED_NUMBER},
-        {_MOMENT}
-    )""",
 }
-"""`any_text` is for the values that `text` leaves out, in a field with several types."""
 
 _ANY_TIME: Final = f"""case
         when value -> '$date' is not null and {_MOMENT} ~ '^(-[0-9]{{1,14}}|[0-9]{{1,15}})$'
@@ -141,42 +136,10 @@ KEPT_FORMS: Final = {
 
 FUNCTION_KINDS: Final = (*_EXPRESSIONS, "timestamptz")
 
-FROM_KEY: Final = {
-    "text": "case when strpos(id, ':') = 0 and strpos(id, '%') = 0 then id"
-    " when starts_with(id, 'u:') then substr(id, 3) end",
-    "numeric": "case when id ~ '^-?[0-9]+$' then id::numeric end",
-}
-"""A document's `_id`, from the table's primary key. An index on an expression of `document` would
-prevent every heap-only tuple (HOT) update. An id that the key doesn't show literally is null."""
-
-HAS_KEY: Final = {
-    "text": f"""(length(id) = 24 and id !~ '[^0-9a-f]' or starts_with(id, 'u:'))
-        and {FROM_KEY["text"]} = {_EXPRESSIONS["text"]}""",
-    "numeric": f"id ~ '^-?[0-9]+$' and id = coalesce({_DIGITS}, {_TEXT})",
-}
-"""Whether `value` is an ObjectId or a UUID, or else an integer, that `FROM_KEY` returns. Other
-strings don't qualify, because the collection's next one may have an escaped character."""
-
 
 def function_name(schema: str, kind: str) -> str:
     """Return the quoted name of a conversion."""
     return quoted(schema, f"mnc_{kind}")
-
-
-def create_field_functions(schema: str) -> str:
-    """Return the statements for functions such as `mnc_text_of(document, field)`.
-
-    ANALYZE keeps each document that the expression of a statistic has decompressed, until it ends.
-    A PL/pgSQL function frees the document.
-    """
-    return "".join(
-        f"create or replace function {function_name(schema, f'{kind}_of')}"
-        f"(document jsonb, field text) returns {kind.removeprefix('any_')}\n"
-        "language plpgsql strict immutable parallel safe as $mnc$\n"
-        f"declare value jsonb := document -> field;\n"
-        f"begin return {function_name(schema, kind)}(value); end\n$mnc$;\n"
-        for kind in FUNCTION_KINDS
-    )
 
 
 def create_functions(schema: str) -> str:
@@ -185,7 +148,7 @@ def create_functions(schema: str) -> str:
     bodies["timestamptz"] = "plpgsql strict", _TO_TIME
     return "\n".join(
         f"create or replace function {function_name(schema, kind)}(value jsonb)"
-        f" returns {kind.removeprefix('any_')}\n"
+        f" returns {kind}\n"
         f"language {language} immutable parallel safe as $mnc$\n{body}\n$mnc$;\n"
         for kind, (language, body) in bodies.items()
     )
