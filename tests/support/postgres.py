@@ -1,6 +1,7 @@
 """A Postgres server that a test may crash and start again."""
 
 import os
+import re
 import shutil
 import signal
 import subprocess
@@ -95,21 +96,30 @@ class Postgres:
             return cursor.fetchall() if cursor.description else []
 
 
+def _server_program():
+    """Return the newest program `postgres`, unless MNC_TEST_POSTGRES names another; or None."""
+    if chosen := os.environ.get("MNC_TEST_POSTGRES"):
+        return Path(chosen)
+    return max(Path("/usr/lib/postgresql").glob("*/bin/postgres"), default=None)
+
+
+def is_postgres_before(major):
+    """Return whether the tests run on an older version. False if Postgres isn't installed."""
+    if not (program := _server_program()):
+        return False
+    version = subprocess.check_output([program, "--version"], text=True)
+    return int(re.search(r"\d+", version)[0]) < major
+
+
 @contextmanager
 def running_postgres():
-    """Run a new server. Skips the test if Postgres isn't installed.
-
-    MNC_TEST_POSTGRES can name the program `postgres` of another version.
-    """
-    programs = sorted(Path("/usr/lib/postgresql").glob("*/bin/postgres"))
-    if chosen := os.environ.get("MNC_TEST_POSTGRES"):
-        programs = [Path(chosen)]
-    if not programs:
+    """Run a new server. Skips the test if Postgres isn't installed."""
+    if not (program := _server_program()):
         skip_or_fail("postgres isn't installed")
     with tempfile.TemporaryDirectory(prefix="mnc-postgres-") as folder:
         if _OWNER:
             shutil.chown(folder, "postgres")
-        server = Postgres(programs[-1].parent, Path(folder))
+        server = Postgres(program.parent, Path(folder))
         try:
             yield server
         finally:

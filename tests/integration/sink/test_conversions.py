@@ -13,7 +13,7 @@ from tests.support.released import LAST_RELEASE, released_version
 
 @pytest.fixture
 def connection(postgres):
-    """A connection to a new database that has the functions."""
+    """Connect to a new database that has the functions."""
     name = f"test_{uuid4().hex[:12]}"
     postgres.query(f"create database {name}", as_tenant=True)
     url = postgres.tenant_url(name)

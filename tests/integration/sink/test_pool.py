@@ -13,7 +13,7 @@ import psycopg
 import pytest
 from mnc_postgres import pool
 from mnc_postgres.errors import LoginError
-from mnc_postgres.pool import LockKey, Pool
+from mnc_postgres.pool import LockKey, Plans, Pool
 from mnc_postgres.urls import parse_postgres_url
 from tests.support.postgres import running_postgres
 
@@ -201,3 +201,74 @@ def test_an_unknown_option_of_the_url_is_named_unless_it_may_be_a_password(rest,
     with pytest.raises(LoginError, match=expected) as raised:
         parse_postgres_url(f"postgresql://user{rest}")
     assert "hunter2" not in str(raised.value)
+
+
+def _with_pool(postgres, scenario, size=3, **options):
+    async def run():
+        connections = Pool(postgres.tenant_url, size, **options)
+        running = asyncio.create_task(connections.run())
+
+        async def session_of(table, **options):
+            async with connections.connection(plans=Plans(table, 10), **options) as connection:
+                await connection.execute("select")
+                return connection.info.backend_pid
+
+        try:
+            async with asyncio.timeout(60):
+                await scenario(connections, session_of)
+        finally:
+            running.cancel()
+
+    asyncio.run(run())
+
+
+def test_a_table_stays_with_the_session_that_has_its_plans(postgres, monkeypatch):
+    monkeypatch.setattr(pool, "_PATIENCE_S", 60)
+
+    async def scenario(_, session_of):
+        tables = [*"abcdefgh"]
+        first = await asyncio.gather(*map(session_of, tables))
+        assert len({*first}) == 3
+        assert await asyncio.gather(*map(session_of, tables[::-1])) == first[::-1]
+
+    _with_pool(postgres, scenario)
+
+
+@pytest.mark.parametrize(("patience_s", "is_bulk"), [(0.01, False), (600, True)])
+def test_a_table_leaves_a_session_that_another_table_occupies(
+    postgres, monkeypatch, patience_s, is_bulk
+):
+    """The other table may be locked, or both may have a backlog."""
+    monkeypatch.setattr(pool, "_PATIENCE_S", patience_s)
+
+    async def scenario(connections, session_of):
+        usual = await session_of("a")
+        assert await session_of("b") == await session_of("a", is_bulk=is_bulk) == usual
+        async with connections.connection(plans=Plans("b", 10)):
+            assert await session_of("a", is_bulk=is_bulk) != usual
+
+    _with_pool(postgres, scenario)
+
+
+def test_a_full_session_is_replaced_unless_it_holds_the_locks(postgres):
+    key = LockKey("public", uuid4().hex)
+
+    async def scenario(connections, session_of):
+        assert await connections.try_lock(key)
+        a, b, c, d, e = [await session_of(it) for it in "abcde"]
+        assert (a, c, len({a, c, e})) == (b, d, 3)
+        assert await session_of("f", pinned=True) == c
+        assert connections.holds(key)
+
+    _with_pool(postgres, scenario, size=2, plan_bytes=40)
+
+
+def test_a_task_that_is_cancelled_as_its_turn_comes_passes_the_connection_on(postgres):
+    async def scenario(connections, session_of):
+        async with connections.connection():
+            first, second = (asyncio.create_task(session_of(it)) for it in "ab")
+            await asyncio.sleep(0)
+        first.cancel()
+        assert await second
+
+    _with_pool(postgres, scenario, size=1)

@@ -312,10 +312,10 @@ class _Shell:
 def test_the_manuals_commands_for_reporting_monitoring_and_nightly_verification_work(
     make_world, start_process
 ):
-    """An analyst's role can run the join and the monitoring query, but can't read raw tables."""
+    """An analyst's role can run the join and see the progress, but can't read raw tables."""
     role = code_blocks("postgres.md", "Start the sink")[1]
     (join,) = code_blocks("postgres.md", "Query the tables")
-    monitoring, grants = code_blocks("postgres.md", "Monitor the sink")
+    (monitoring,) = code_blocks("postgres.md", "Monitor the sink")
     _, rejected = code_blocks("postgres-reference.md", "Documents that Postgres rejects")
     world, key = make_world(collections=["users", "orders"]), ObjectId()
     world.users.insert_one({"_id": key, "name": "Ada"})
@@ -335,18 +335,18 @@ def test_the_manuals_commands_for_reporting_monitoring_and_nightly_verification_
     sink = world.sink("users", "orders", "--view-schema", "analytics")
     sink.wait_for("the table is complete", times=2)
     with psycopg.connect(url, autocommit=True) as analyst:
-        world.query(grants.replace("analyst", f"{database}_analyst"))
         sink.wait_for("'orders__items' in analytics was created")
         world.wait_for_rows("select name from analytics.users", [("Ada",)])
         assert analyst.execute(join).fetchall() == [("Ada", "Bern", 25)]
         wait_until(
             lambda: (
-                world.users.update_one({}, {"$inc": {"n": 1}})
-                and not analyst.execute(monitoring).fetchall()
+                world.users.update_one({}, {"$inc": {"n": 1}}) and world.query(monitoring) == []
             ),
             timeout_s=TIMEOUT_S,
             what="a fresh table",
         )
+        progress = "select complete, source_until > now() - interval '2 min' from mnc_progress"
+        assert analyst.execute(f"{progress} where view_name = 'users'").fetchall() == [(True, True)]
         with pytest.raises(psycopg.errors.InsufficientPrivilege):
             analyst.execute("table sink.users")
     world.query("alter table users add check (document ? 'name')")

@@ -11,6 +11,8 @@ grows to hold them. Where typed rows can't be kept, a view *converts* the docume
     definition              the SQL that converts documents to a view's rows, and checks their fit
     triggers                the SQL of the typed tables, and of the triggers that write them
     typed_rows              creating, changing and filling the typed tables
+    privileges              who owns the typed rows, and who may read them
+    progress_view           the view that says how current the other views are
     catalog                 the recorded plans, which change together with their views
     reports                 when a view can change without harming a report
     tuning                  removing the statistics and the index of older sinks

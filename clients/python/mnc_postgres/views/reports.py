@@ -9,6 +9,9 @@ from typing import Final, NamedTuple
 
 from mnc_postgres.pool import Connection, fetch
 
+BRIEFLY: Final = "set local lock_timeout = '50ms'"
+"""For the locks that are requested while the sink or new reports wait."""
+
 _FIRST_WAIT_S: Final = 0.01
 _MAX_WAIT_S: Final = 30
 
