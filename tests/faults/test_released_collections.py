@@ -101,7 +101,7 @@ def test_a_dropped_collection_keeps_its_warnings_and_accepts_commands_after_clea
         assert status["collections"] == status["other_collections"] == []
         (released,) = status["released_collections"]
         assert released["dead_letters"] == 1
-        codes = {it["code"] for it in instance.get("/page.json").json()["troubles"]}
+        codes = {it["code"] for it in instance.get("/page.json?events=off").json()["troubles"]}
         assert codes - {"collection_missing"} == {"dead_letters"}  # the glob now matches nothing
     shown = deployment.run("status", "--url", str(instances[0].get("/status").url)).stdout
     assert "warning\t1 dead letter" in shown

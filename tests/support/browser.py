@@ -216,7 +216,29 @@ class Tab:
     def press(self, key):
         self._do(self._page.keyboard.press(key))
 
-    def open_details(self):
+    def focused(self):
+        """Return the text of the element that has the keyboard's focus; None if none has it."""
+        return self._do(self._page.evaluate("document.querySelector(':focus')?.innerText"))
+
+    def disabled(self):
+        """Return the names of the visible buttons that are disabled."""
+        return self._do(self._page.get_by_role("button", disabled=True).all_inner_texts())
+
+    def smaller_than(self, pixels, selector):
+        """Return the texts of the visible elements that are narrower or lower than `pixels`."""
+        script = """(all, pixels) => all.filter(
+            it => it.checkVisibility() && Math.min(it.offsetWidth, it.offsetHeight) < pixels
+        ).map(it => it.innerText)"""
+        return self._do(self._page.locator(selector).evaluate_all(script, pixels))
+
+    def count(self, selector):
+        """Count the elements that match a selector, which may be newer than Playwright's."""
+        return self._do(self._page.evaluate("it => document.querySelectorAll(it).length", selector))
+
+    def clear_cookies(self):
+        self._do(self._page.context.clear_cookies())
+
+    def toggle_details(self):
         self._do(self._page.locator("summary").first.click())
 
     def fill(self, label, text):

@@ -28,7 +28,7 @@ TIMERS = {
         "service.health.field_watch._REST_S": 0.2,
     },
     "freshness": {"service.freshness._INTERVAL_S": 0.3, "service.freshness._NO_RESPONDERS_S": 0.2},
-    "latest events": {"service.http.latest_events._FOLLOW_S": 0.5},
+    "latest events": {"service.http.latest_events._REREAD_S": 0.5},
     "leftover notices": {"service.problem_notices._SETTLED_S": 10},
     "no releases": {"service.retirement_loop._RELEASE_AFTER_S": 3600},  # the one long value
     "notices": {

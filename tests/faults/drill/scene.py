@@ -161,7 +161,7 @@ class Scene:
         wait_until(is_shown, timeout_s=90, what=pattern)
 
     def web_ui(self):
-        return {it["code"] for it in self.instance.get("/page.json").json()["troubles"]}
+        return {it["code"] for it in self.instance.get("/page.json?events=off").json()["troubles"]}
 
     def logged(self):
         """Return the level of each problem that the log has begun and not ended."""

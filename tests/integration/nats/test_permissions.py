@@ -118,7 +118,7 @@ def test_the_documented_permissions_for_serve_suffice_to_publish_events(server, 
     connector = deployment.start_ready(NATS_OVERSIZE="stop")
 
     def problem():
-        return connector.get("/page.json?after=0").json()["events"]["problem"] or ""
+        return connector.get("/page.json").json()["events"]["problem"] or ""
 
     wait_until(lambda: "CONSUMER.CREATE" in problem(), timeout_s=10, what="the reason")
     deployment.db["users"].insert_one({})

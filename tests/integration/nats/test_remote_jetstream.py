@@ -208,7 +208,7 @@ def test_a_singleton_export_of_the_jetstream_api_allows_publishing_but_not_readi
     wait_until(lambda: connector.counted("events_published") == 3, timeout_s=30, what="the events")
 
     def problem():
-        return connector.get("/page.json?after=0").json()["events"]["problem"] or ""
+        return connector.get("/page.json").json()["events"]["problem"] or ""
 
     wait_until(lambda: "response_type: stream" in problem(), timeout_s=60, what="the reason")
 

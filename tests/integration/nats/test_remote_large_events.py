@@ -45,9 +45,7 @@ def test_large_events_never_disconnect_the_leaf_node_from_its_hub(deploy, start_
         wait_until(lambda: str(number) in bucket_keys(url, "users"), timeout_s=60, what="the key")  # noqa: B023
         if number == 1:
             assert connector.terminate() == 0
-    wait_until(
-        lambda: "xxxx" in connector.get("/page.json?after=0").text, timeout_s=60, what="the web UI"
-    )
+    wait_until(lambda: "xxxx" in connector.get("/page.json").text, timeout_s=60, what="the web UI")
     for command in (["check"], ["verify", "users"]):
         result = deployment.run(*command)
         assert result.returncode == 0, result.stdout + result.stderr

@@ -325,7 +325,7 @@ def test_operators_are_warned_before_the_stream_is_full(deploy, start_own_nats):
     assert float(gauges["bytes"]) == sum(sizes)
     assert float(gauges["full_in_seconds"]) < 3600
     assert float(gauges["subjects"]) == _info(deployment, None)["state"]["num_subjects"] > 5
-    assert connector.get("/page.json").json()["streams"][0]["bytes"] == sum(sizes)
+    assert connector.get("/page.json?events=off").json()["streams"][0]["bytes"] == sum(sizes)
     shown = deployment.run("status", "--url", str(connector.get("/").url)).stdout
     assert re.search(
         rf"^streams\t{deployment.stream}\t5\.\d+ MiB\t5\.\d+ MiB\t", shown, re.MULTILINE

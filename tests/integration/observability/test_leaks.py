@@ -21,7 +21,7 @@ _SECRETS = {
     "MONGO_MASK_KEY": "a-unique-key-for-masks",
     "HTTP_ADMIN_TOKEN": "a-unique-token-for-admins",
 }
-_PATHS = ("/", "/health", "/readyz", "/status", "/metrics", "/page.json?after=0")
+_PATHS = ("/", "/health", "/readyz", "/status", "/metrics", "/page.json")
 _DOCUMENT = {"_id": f"id-{CANARY}", "tenant": f"tenant-{CANARY}"}
 _NAME = "it's; touch oops \x1b]0;title\x07\x9b2J"
 
@@ -80,11 +80,11 @@ def test_the_web_ui_leaks_no_document_values_after_the_subject_template_changes(
     connector = deployment.start_ready()
 
     def shown():
-        events = connector.get("/page.json?after=0").json()["events"]["new"]
+        events = connector.get("/page.json").json()["events"]["latest"]
         return [(event["collection"], event["operation"]) for event in events]
 
     wait_until(lambda: len(shown()) == 2, what="both events")
-    assert shown() == [("-", "-"), (f"{deployment.database}.users", "insert")]
+    assert shown() == [(f"{deployment.database}.users", "insert"), ("-", "-")]
 
 
 def test_errors_about_unusable_events_contain_no_document_values(deploy):

@@ -1,11 +1,15 @@
 """The web UI of a real service, in Chromium. All tests share the browser and the servers."""
 
 import re
+import subprocess
+import sys
 from datetime import UTC, datetime
 from itertools import pairwise
+from pathlib import Path
 
 import httpx
 import pytest
+from tests.support.cluster import Cluster
 from tests.support.http_client import HTTP_OPTIONS
 from tests.support.jetstream import ask_jetstream
 from tests.support.servers import failing
@@ -13,6 +17,7 @@ from tests.support.waiting import wait_until
 
 _KEY = "a-token-for-tests"
 _PHONE = {"width": 360, "height": 640}
+_ERASE = Path(__file__).parents[3] / "examples/python/erase_document.py"
 
 
 def _port(connector):
@@ -80,6 +85,92 @@ def test_pause_and_resume_do_what_was_clicked_whatever_happens_elsewhere(deploy,
     tab.sees("State: paused", within="#outcome")
 
 
+def test_enter_rewinds_once_in_the_time_field_and_never_on_its_calendar_button(deploy, open_tab):
+    deployment = deploy(collections=["users"])
+    connector = deployment.start_ready(HTTP_ADMIN_TOKEN=_KEY)
+    tab = open_tab(f"{_url(connector)}#{_KEY}")
+    tab.click(f"Actions for {deployment.database}.users")
+    tab.click("An hour ago")
+    tab.focus("Rewind")
+    tab.press("Shift+Tab")
+    tab.press("Enter")
+    wait_until(lambda: tab.count("#since:open"), what="the calendar")
+    tab.press("Escape")
+    wait_until(lambda: not tab.count("#since:open"), what="the calendar to close")
+    tab.poll()
+    assert _requested(connector) == []
+    tab.press("Shift+Tab")
+    tab.press("Enter")
+    tab.sees("Requested the rewind", within="#actions")
+    tab.press("Enter")
+    tab.poll()
+    assert _requested(connector) == ["rewind"]
+
+
+def test_no_click_is_lost_to_an_unanswered_request_or_to_an_expired_session(deploy, open_tab):
+    """A frozen instance stands in for a slow link."""
+    deployment = deploy(collections=["users", "orders"])
+    connector = deployment.start_ready(HTTP_ADMIN_TOKEN=_KEY)
+    tab = open_tab(f"{_url(connector)}#{_KEY}")
+    users, orders = (f"Actions for {deployment.database}.{it}" for it in deployment.collections)
+    actions = ["Pause", "Resume", "Snapshot", "Rewind", "Cancel snapshot or rewind"]
+    tab.click(users)
+    connector.pause()
+    tab.click("Pause")
+    assert (tab.disabled(), tab.focused()) == (actions, "Pause")
+    tab.press("Enter")
+    tab.click("Close")
+    tab.click(orders)
+    assert "Pause" not in tab.disabled()
+    tab.click("Close")
+    tab.click(users)
+    tab.sees("Requesting the pause", within="#actions")
+    assert tab.disabled() == actions
+    connector.resume()
+    tab.click("Resume")
+    tab.sees("Requested the resume", within="#actions")
+
+    connector.pause()
+    tab.click("10 minutes ago")
+    tab.click("Rewind")
+    assert tab.disabled() == actions
+    connector.resume()
+    tab.sees("Requested the rewind", within="#actions")
+
+    tab.misses("Sign in", within="#actions")
+    tab.clear_cookies()
+    tab.click("Sign in again")
+    tab.fill("HTTP_ADMIN_TOKEN", _KEY)
+    tab.press("Enter")
+    tab.misses("Sign in", within="#actions")
+    assert tab.focused() == f"{deployment.database}.users"
+    tab.click("Pause")
+    tab.sees("Requested the pause", within="#actions")
+    assert _requested(connector) == ["pause", "resume", "rewind", "pause"]
+
+
+def test_an_outage_of_mongodb_stalls_the_rows_and_a_failure_outlives_its_dialog(
+    deploy, open_tab, start_own_mongod
+):
+    server = start_own_mongod()
+    deployment = deploy(collections=["users"], mongod=server)
+    connector = deployment.start_ready(HTTP_ADMIN_TOKEN=_KEY)
+    users, tab = f"{deployment.database}.users", open_tab(f"{_url(connector)}#{_KEY}")
+    tab.click(f"Actions for {users}")
+    server.kill()
+    connector.pause()  # so that the answer comes after the dialog has closed
+    tab.click("Resume")
+    tab.click("Close")
+    connector.resume()
+    wait_until(lambda: tab.texts("#failures:visible"), what="the notice")
+    tab.sees(f"The request to resume {users}: ", within="#failures")
+    tab.sees("MongoDB", within="#failures")
+    _poll_until(tab, "MongoDB can't be reached", within="#rows .note")
+    assert tab.texts("#rows .state") == ["stalled"]
+    tab.click("Dismiss")
+    tab.misses("The request to resume")
+
+
 def test_a_pause_without_an_answer_is_not_reported_as_failed(deploy, open_tab):
     """First MongoDB stores the pause without confirming it, and then `mnc` itself is frozen."""
     deployment = deploy(collections=["users"])
@@ -117,7 +208,8 @@ def test_snapshots_and_rewinds_show_their_outcomes_and_can_be_cancelled(deploy, 
     tab.double_click("Snapshot")
     tab.sees("(3 documents)", within="#outcome")
     tab.sees("snapshot completed at", within="#outcome")
-    tab.fill("Republish all changes since", f"{began:%FT%T}".removesuffix(":00"))
+    since = f"{began:%FT%T}".removesuffix(":00")
+    tab.fill("Republish all changes since", since)
     tab.click("Rewind")
     tab.sees("rewind completed at", within="#outcome")
     tab.sees("(3 changes)", within="#outcome")
@@ -129,12 +221,15 @@ def test_snapshots_and_rewinds_show_their_outcomes_and_can_be_cancelled(deploy, 
     tab.click("Snapshot")
     tab.sees("Nothing was requested", within="#actions")
     assert "already has a snapshot" in questions[0]
+    tab.fill("Republish all changes since", since)
     tab.click("Rewind")
     tab.sees("wait until it has ended; mnc status shows", within="#actions")
     assert tab.texts("#actions [role=status]")[0].startswith(f"{deployment.database}.users has")
-    assert tab.covered("#actions :is(button, input, [role=status])") == []
+    assert tab.covered("#actions :is(button, input, [role=status]):visible") == []
+    assert tab.smaller_than(44, "button, input:not(#live)") == []
     tab.click("Cancel snapshot or rewind")
     tab.sees("snapshot cancelled at", within="#rows")
+    assert tab.disabled() == [tab.focused()] == ["Cancel snapshot or rewind"]
     assert _requested(connector) == ["snapshot", "rewind", "snapshot", "rewind", "cancel"]
 
     tab.click("Pause")
@@ -160,7 +255,7 @@ def test_all_times_are_in_the_browsers_time_zone(deploy, open_tab):
     tab.click("Close")
     tab.click(f"Actions for {deployment.database}.users")
     tab.click("Rewind")  # the dialog has forgotten that time
-    tab.sees("Enter a valid date and time", within="#actions")
+    assert tab.count("#since:invalid:focus") == 1
     tab.fill("Republish all changes since", "2024-03-02T09:14:07")
     with failing(deployment.client, "aggregate", code=286):  # ChangeStreamHistoryLost
         tab.press("Enter")
@@ -178,7 +273,7 @@ def test_all_times_are_in_the_browsers_time_zone(deploy, open_tab):
 
 @pytest.mark.short_timers("latest events")
 def test_an_event_is_listed_once_although_the_stream_is_read_again(deploy, open_tab):
-    """That happens after Live was off, after a restart, and with this timer after each poll."""
+    """That happens after Live was off, after a restart, and whenever this timer expires."""
     deployment = deploy(collections=["users"], HTTP_SHOW_DOCUMENTS="true")
     connector, users = deployment.start_ready(), deployment.db["users"]
     users.insert_many([{"_id": "ann"}, {"_id": "bob"}])
@@ -193,6 +288,124 @@ def test_an_event_is_listed_once_although_the_stream_is_read_again(deploy, open_
     users.insert_one({"_id": "dan"})
     _poll_until(tab, "dan", within="#stored")
     assert tab.texts("#stored summary") == ["dan", "cyd", "bob", "ann"]
+
+
+@pytest.mark.short_timers("latest events")
+def test_an_open_document_stays_and_an_erased_one_goes(deploy, open_tab):
+    """The erasure follows the manual, while the web UI is open."""
+    deployment = deploy(collections=["users"], HTTP_SHOW_DOCUMENTS="true")
+    connector, users = deployment.start_ready(), deployment.db["users"]
+    users.insert_one({"_id": "ann", "city": "Paris"})
+    tab = open_tab(_url(connector))
+    _poll_until(tab, "ann", within="#stored")
+    tab.toggle_details()
+    users.insert_many({"_id": it} for it in range(30))
+    users.insert_one({"_id": "bob", "city": "Rome"})
+    users.delete_one({"_id": "bob"})
+    wait_until(lambda: '"delete"' in connector.get("/page.json").text, what="the newer events")
+    tab.poll()
+    tab.poll()
+    tab.sees("Paris", within="#stored")
+    tab.sees("paused while open", within="#events")
+    tab.toggle_details()
+    _poll_until(tab, "bob", within="#stored")
+
+    tail = ("tail", "--from", "start", "--until-now", "--collection", "users", "--id", "bob")
+    subprocess.run(
+        [sys.executable, _ERASE, deployment.nats_url],
+        input=deployment.run(*tail, "--json").stdout.encode(),
+        env={"NATS_STREAM_NAME": deployment.stream},
+        check=True,
+    )
+    wait_until(lambda: "bob" not in connector.get("/page.json").text, what="the erasure")
+    tab.poll()
+    tab.misses("bob")
+    assert "Rome" not in connector.get("/page.json").text
+
+    users.insert_one({"_id": None})
+    users.drop()
+    _poll_until(tab, "drop", within="#stored")
+    assert tab.texts("#stored summary")[:3] == ["payload", "k:null", "29"]
+
+
+@pytest.mark.short_timers("quiet checkpoints")
+def test_a_lost_stream_never_looks_healthy_and_its_period_is_in_local_time(
+    deploy, open_tab, start_own_nats
+):
+    """NATS returns with an empty disk, and no write makes the lane notice."""
+    server = start_own_nats()
+    deployment = deploy(collections=["users"], nats_server=server)
+    connector = deployment.start_ready()
+    deployment.db["users"].insert_one({})
+    tab = open_tab(_url(connector), timezone_id="Asia/Kolkata")
+    _poll_until(tab, "1 replica", within="#usage")
+    _poll_until(tab, "insert", within="#stored")
+    server.kill()
+    _poll_until(tab, "Nothing can be published", within="#verdict")
+    start_own_nats(port=server.port)
+
+    def shows_the_loss():
+        tab.poll()
+        (health,) = tab.texts("#health")
+        assert "Healthy" not in health
+        return "stream_lost" in health
+
+    wait_until(shows_the_loss, what="the loss")
+    assert re.search(r"from \S+\+05:30 to \S+\+05:30", " ".join(tab.texts("#troubles .who")))
+
+
+def test_a_cluster_tells_its_outages_apart(deploy, open_tab, start_own_nats, tmp_path):
+    """The web UI is that of the leader, which is the first to miss the other instances."""
+    server = start_own_nats(tmp_path / "nats")
+    deployment = deploy(collections=["users", "orders", "carts"], nats_server=server)
+    cluster = Cluster(deployment, folder=tmp_path)
+    cluster.wait_working()
+    leader = cluster.leader()
+    tab = open_tab(_url(cluster.instances[leader]))
+    server.kill()
+    wait_until(
+        lambda: any(it["silent_since"] for it in cluster.status(leader)["members"]),
+        what="the leader to miss another instance",
+    )
+    _poll_until(tab, "NATS can't be reached", within="#troubles")
+    tab.misses("not responding")
+
+    start_own_nats(tmp_path / "nats", port=server.port)
+    cluster.wait_working()
+    for other in cluster.instances.keys() - {leader}:
+        cluster.kill(other)
+    lost = 3 - len(cluster.owners())
+    _poll_until(tab, f"{lost} of 3 collections can't publish", within="#verdict")
+    tab.sees("start the missing instances", within="#troubles")
+
+
+def test_the_filter_ignores_the_ports_of_owners_and_the_last_rows_get_the_focus(
+    deploy, open_tab, tmp_path
+):
+    deployment = deploy(collections=[f"c{number:02}" for number in range(60)])
+    cluster = {"RAFT_CLUSTER_NAME": deployment.stream, "RAFT_CLUSTER_SIZE": "3"}
+    instances = [
+        deployment.start(
+            **cluster, RAFT_NODE_NAME=f"host:{port}", RAFT_LOG_PATH=str(tmp_path / str(port))
+        )
+        for port in (4700, 4701, 4702)
+    ]
+    tab = open_tab(_url(instances[0]))
+    _poll_until(tab, "60 collections, no problems", within="#summary")
+    tab.click("Show more")
+    tab.misses("Show more")
+    assert tab.focused().startswith(f"{deployment.database}.c50")
+
+    names = [f"{deployment.database}.{it}" for it in deployment.collections]
+    tab.fill("Filter collections by name", "47")
+    # The database's random name may have these digits too.
+    expected = [it for it in names if "47" in it][:50]
+    wait_until(lambda: tab.texts("#rows .name") == expected, what="the matching rows")
+    tab.fill("Filter collections by name", "host")
+    tab.sees("No collection matches the filter")
+    tab.fill("Filter collections by name", "host:4701")
+    _poll_until(tab, "20 of 60", within="#found")
+    tab.misses("No collection matches the filter")
 
 
 def test_events_are_found_behind_many_markers_and_an_outage_of_nats_stalls_all_rows(

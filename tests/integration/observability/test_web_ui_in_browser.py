@@ -59,11 +59,10 @@ class FakeEvents:
         self._content = content
         self.shows_documents = bool(content)
 
-    def after(self, number):
+    def latest(self):
         said = ["insert orders", "update stock", "update customers", "update stock", "delete carts"]
         return [
             StoredEvent(
-                number=each,
                 stream_seq=each,
                 stored_at_s=1772442847 + each / 2,
                 collection=f"shop.{said[each % 5].split()[1]}",
@@ -71,8 +70,7 @@ class FakeEvents:
                 is_dead_letter=False,
                 **self._content,
             )
-            for each in range(1, 7)
-            if each > number
+            for each in range(6, 0, -1)
         ]
 
 
@@ -177,7 +175,7 @@ def test_documents_are_shown_if_enabled(open_tab):
     with serving(FakeProbes(), events=events) as url:
         tab = open_tab(url)
         tab.sees("<b>7</b>", within="#stored li:first-child summary")
-        tab.open_details()
+        tab.toggle_details()
         assert tab.texts("#stored pre")[0] == '{"name":"<script>"}'
 
 
@@ -320,6 +318,16 @@ def test_a_thousand_collections_can_be_searched(open_tab):
         tab.fill("Filter collections by name", "C99")
         tab.sees("10 of 1,000", within="#found")
         assert len(tab.texts("tbody tr")) == 10
+
+
+def test_show_more_gives_way_to_the_filter_at_the_limit_of_rows(open_tab, monkeypatch):
+    monkeypatch.setattr("mnc.service.http.web_ui._MAX_ROWS", 100)
+    probes = FakeProbes(lanes=[collection(f"shop.c{number:03}") for number in range(130)])
+    with serving(probes) as url:
+        tab = open_tab(url)
+        tab.click("Show more")
+        tab.sees("And 30 more collections; use the filter")
+        tab.misses("Show more")
 
 
 def test_a_pasted_address_signs_in_or_says_why_not(open_tab):

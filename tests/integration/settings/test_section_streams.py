@@ -180,7 +180,7 @@ def test_the_deletion_of_a_per_collection_stream_is_reported(split):
     connector = deployment.start_ready()
 
     def losses():
-        problems = connector.get("/page.json").json()["troubles"]
+        problems = connector.get("/page.json?events=off").json()["troubles"]
         return [it["collections"] for it in problems if it["code"] == "stream_lost"]
 
     assert wait_until(losses, timeout_s=30, what="the loss") == [[f"{deployment.database}.pay_in"]]

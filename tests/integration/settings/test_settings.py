@@ -159,7 +159,7 @@ def test_operators_can_sign_in_see_documents_and_get_notices(deploy):
     connector = deployment.start_ready()
     deployment.db["users"].insert_one({"_id": "ada", "city": "Paris"})
     (event,) = wait_until(
-        lambda: connector.get("/page.json?after=0").json()["events"]["new"], what="the event"
+        lambda: connector.get("/page.json").json()["events"]["latest"], what="the event"
     )
     assert (event["document_id"], "Paris" in event["payload"]) == ("ada", True)
     signed_in = httpx.post(

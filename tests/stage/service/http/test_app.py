@@ -305,32 +305,27 @@ async def test_the_web_ui_data_is_filtered_and_limited_on_the_server(ask_many):
 
 @pytest.mark.parametrize("rows", ["-1", "x", "", "9" * 5000, "٣"])
 async def test_invalid_numbers_in_query_parameters_cause_no_error(ask_many, rows):
-    """`/page.json` returns 200 if `rows` and `after` are negative, huge, empty or not numeric."""
-    answer = await ask_many("/page.json", params={"rows": rows, "after": rows})
+    """`/page.json` returns 200 if `rows` is negative, huge, empty or not numeric."""
+    answer = await ask_many("/page.json", params={"rows": rows})
     assert answer.status_code == 200
     assert len(answer.json()["collections"]) <= 1000
 
 
 class CountingEvents:
-    problem = None
+    problem, is_loading, shows_documents = None, False, True
     asked = 0
 
-    def after(self, number):
+    def latest(self):
         self.asked += 1
         return []
 
 
-async def test_live_events_are_fetched_only_when_the_client_requests_them(nursery):
-    """`/page.json` reads the latest events from NATS only if the request has the parameter `after`.
-
-    The web UI passes `after` to get its list of events. A client that only polls the status causes
-    no reads of the stream.
-    """
+async def test_the_stream_is_not_read_while_live_events_are_off(nursery):
     events = CountingEvents()
     port = await start_server(nursery, build_app(FakeProbes(), events=events))
     async with httpx.AsyncClient(**HTTP_OPTIONS) as client:
-        for query, asked in (("", 0), ("?after=0", 1)):
-            await client.get(f"http://127.0.0.1:{port}/page.json{query}")
+        for query, asked in (("?events=off", 0), ("", 1)):
+            assert (await client.get(f"http://127.0.0.1:{port}/page.json{query}")).is_success
             assert events.asked == asked
 
 

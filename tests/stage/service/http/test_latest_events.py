@@ -3,6 +3,7 @@
 from contextlib import asynccontextmanager
 from functools import partial
 
+import pytest
 import trio
 from tests.fakes.virtual_time import virtual_time
 from trio_util import run_and_cancelling
@@ -64,15 +65,15 @@ async def test_events_are_fetched_only_while_the_web_ui_polls_for_them():
         await trio.sleep(100)
         assert stream.batches == 0
         for _ in range(30):
-            events.after(0)
+            events.latest()
             await trio.sleep(2)
         assert stream.opened == 1
-        assert events.after(0)
+        assert events.latest()
         await trio.sleep(20)
         read = stream.batches
         await trio.sleep(1000)
         assert stream.batches == read
-        events.after(0)
+        events.latest()
         await trio.sleep(2)
         assert stream.batches > read
 
@@ -82,12 +83,11 @@ async def test_the_web_ui_shows_documents_only_if_that_is_enabled():
     """Without HTTP_SHOW_DOCUMENTS, neither ids nor payloads leave the process."""
     for shows, shown in ((False, (None, None)), (True, ("0", '{"name":"Ann"}'))):
         async with following(Stream(), shows_documents=shows) as events:
-            events.after(0)
+            events.latest()
             await trio.sleep(1)
-            (event,) = events.after(0)
+            (event,) = events.latest()
             assert (event.collection, event.operation) == ("shop.users", "insert")
             assert (event.document_id, event.payload) == shown
-            assert events.after(event.number) == []
 
 
 @virtual_time
@@ -95,11 +95,11 @@ async def test_the_web_ui_only_samples_the_events_of_a_busy_stream():
     """About one batch is read per second, and each batch skips ahead to the latest messages."""
     stream = Stream(rate=50_000)
     async with following(stream) as events:
-        events.after(0)
+        events.latest()
         await trio.sleep(9)
         assert stream.batches < 10
         assert stream.opened == stream.batches
-        assert len(events.after(0)) == 50
+        assert len(events.latest()) == 20
 
 
 @virtual_time
@@ -108,10 +108,74 @@ async def test_the_live_event_feed_reports_a_nats_outage_and_recovers():
     stream = Stream()
     stream.is_down = True
     async with following(stream) as events:
-        events.after(0)
+        events.latest()
         await trio.sleep(2)
         assert "no connection" in events.problem
         stream.is_down = False
         await trio.sleep(2)
         assert events.problem is None
-        assert events.after(0)
+        assert events.latest()
+
+
+class StoredStream:
+    """A stream whose followers begin at its first message, and get one message in each batch."""
+
+    def __init__(self, count):
+        self.seqs = [*range(1, count + 1)]
+
+    async def follow(self):
+        await trio.lowlevel.checkpoint()
+        self._last_seq = 0
+        return self
+
+    async def next_batch(self):
+        await trio.sleep(0.1)
+        if (seq := next((it for it in self.seqs if it > self._last_seq), None)) is None:
+            return []
+        self._last_seq = seq
+        return [
+            StreamMessage(
+                subject=f"cs.users.insert.{seq}",
+                stream_seq=StreamSeq(seq),
+                stored_at_s=seq,
+                headers={},
+                payload=b"{}",
+            )
+        ]
+
+
+async def _poll(events, seconds):
+    """Return the sequence numbers that each poll has listed."""
+    lists = []
+    for _ in range(seconds):
+        lists.append([it.stream_seq for it in events.latest()])
+        await trio.sleep(1)
+    return lists
+
+
+@pytest.mark.parametrize("erased", [1, 3, 5])
+@virtual_time
+async def test_an_erased_event_leaves_the_list_although_somebody_keeps_polling(erased):
+    """The other events stay listed while the stream is read again."""
+    stream = StoredStream(5)
+    async with following(stream, shows_documents=True) as events:
+        assert (await _poll(events, 10))[-1] == [5, 4, 3, 2, 1]
+        stream.seqs.remove(erased)
+        lists = await _poll(events, 60)
+        assert lists[-1] == stream.seqs[::-1]
+        assert all({*it} >= {*stream.seqs} for it in lists)
+
+
+@virtual_time
+async def test_no_event_is_kept_for_the_next_visitor():
+    """It may have been erased meanwhile."""
+    async with following(StoredStream(1), shows_documents=True) as events:
+        assert (await _poll(events, 3))[-1] == [1]
+        await trio.sleep(15)
+        assert (events.latest(), events.is_loading) == ([], True)
+
+
+@virtual_time
+async def test_a_slow_read_reaches_the_newest_event():
+    async with following(StoredStream(90)) as events:
+        assert (await _poll(events, 110))[-1][0] == 90

@@ -2,7 +2,8 @@
 //
 // The dialog never predicts what a request will do, because somebody else may send another one. It
 // shows the state that the instance reports, and its buttons stay where they are, so that a second
-// click can't hit another action.
+// click can't hit another action. They are disabled until a request is answered, with
+// `aria-disabled`, because the attribute `disabled` would take the keyboard's focus away.
 
 import { byId, setMessage, setTexts } from "./dom.js";
 import { localTime, requestLines, stateText } from "./text.js";
@@ -15,8 +16,9 @@ const CANCEL_REWIND =
   "by a snapshot. Let that snapshot complete.\n\nCancel the rewind?";
 
 export let chosen = null; // the name of the collection in the dialog, while it is open
-let requests = []; // the `requests` in its status
-const unanswered = new Set(); // the collections for which a request is being sent
+let chosenStatus = null; // null while it is unknown
+const unanswered = new Map(); // the action that is being requested, by collection
+let failures = []; // of the requests whose dialog was closed before the answer
 
 // `refresh` reloads the instance's state.
 export function setUpActions(refresh) {
@@ -31,16 +33,23 @@ export function setUpActions(refresh) {
     event.preventDefault();
     await signIn([byId("token").value]).then(refresh);
   });
-  byId("actions").addEventListener("submit", (event) => event.preventDefault());
-  byId("since").addEventListener("keydown", async ({ key, repeat }) => {
-    if (key === "Enter" && !repeat) await act("rewind", chosen).then(refresh);
+  // The browser checks the time, and decides which keys submit it. Only Rewind is a submit button.
+  byId("actions").addEventListener("submit", async (event) => {
+    event.preventDefault();
+    await act("rewind", chosen).then(refresh);
   });
   byId("actions").addEventListener("click", async (click) => {
-    const { type, value: action, dataset } = click.target;
-    if (type !== "button" || action === "close" || isDoubleClick(click)) return;
-    if (dataset.agoS) byId("since").value = localTime(Date.now() - dataset.agoS * 1000);
-    else await act(action, chosen).then(refresh);
+    if (!click.target.matches("button")) return;
+    const { type, name, value, dataset, ariaDisabled } = click.target;
+    if (ariaDisabled === "true" || isDoubleClick(click)) click.preventDefault();
+    else if (dataset.agoS) byId("since").value = localTime(Date.now() - dataset.agoS * 1000);
+    else if (name === "action" && type === "button") await act(value, chosen).then(refresh);
   });
+  document.querySelector("#expired button").addEventListener("click", () => {
+    byId("actions-name").focus(); // the focus returns here, because the button will be gone
+    byId("sign-in").showModal();
+  });
+  document.querySelector("#failures button").addEventListener("click", () => showFailures([]));
   signInByAddress().then(refresh);
   addEventListener("hashchange", () => signInByAddress().then(refresh));
   for (const dialog of document.querySelectorAll("dialog")) {
@@ -103,43 +112,60 @@ export function openActions(status) {
   setTexts(document, { "#actions-name": chosen });
   byId("since").value = "";
   showChosen(status);
+  showMessage(byId("actions"), waitingText());
   byId("actions").showModal();
 }
 
 // `status` is that of the chosen collection, or null if it is unknown.
 export function showChosen(status) {
-  requests = status?.requests ?? [];
+  chosenStatus = status;
   const lines = status ? [stateText(status), ...requestLines(status)] : ["unknown"];
   setMessage(byId("outcome"), `State: ${lines.join("\n")}`);
+  showButtons();
+}
+
+function showButtons() {
   // An owner that doesn't respond may still have a snapshot to cancel.
-  const isKnown = status && status.state !== "unknown";
-  const mayCancel = ({ action, state }) => ["snapshot", "rewind"].includes(action) && ["waiting", "running"].includes(state);
-  byId("cancel").disabled = Boolean(isKnown) && !requests.some(mayCancel);
+  const { state = "unknown", requests = [] } = chosenStatus ?? {};
+  const isBackfill = (it) => ["snapshot", "rewind"].includes(it.action) && ["waiting", "running"].includes(it.state);
+  const mayCancel = state === "unknown" || requests.some(isBackfill);
+  for (const button of byId("actions").querySelectorAll("[name=action]"))
+    button.ariaDisabled = unanswered.has(chosen) || (button.value === "cancel" && !mayCancel);
+}
+
+function waitingText() {
+  return unanswered.has(chosen) ? `Requesting the ${unanswered.get(chosen)}…` : "";
 }
 
 async function act(action, collection) {
-  if (unanswered.has(collection)) return;
-  if (action === "rewind" && !byId("since").checkValidity()) {
-    byId("since").focus();
-    return showMessage(byId("actions"), "Enter a valid date and time to rewind to.");
-  }
-  const isRewinding = requests.some((it) => it.action === "rewind" && it.count && !it.ended_at);
+  const isRewinding = chosenStatus?.requests?.some((it) => it.action === "rewind" && it.count && !it.ended_at);
   if (action === "cancel" && isRewinding && !confirm(CANCEL_REWIND)) return;
   // The field has a local time, and the server wants one with a time zone.
   const details = action === "rewind" ? { to: new Date(byId("since").value).toISOString() } : {};
-  unanswered.add(collection);
-  showMessage(byId("actions"), `Requesting the ${action}…`);
-  const message = await send({ action, collection, ...details });
+  unanswered.set(collection, action);
+  showButtons();
+  showMessage(byId("actions"), waitingText());
+  const { problem, outcome } = await send({ action, collection, ...details });
   unanswered.delete(collection);
-  if (chosen === collection) showMessage(byId("actions"), message);
+  showButtons();
+  if (chosen === collection) {
+    showMessage(byId("actions"), problem ?? outcome);
+    if (action === "rewind" && !problem) byId("since").value = ""; // another Enter must not repeat it
+  } else if (problem) showFailures([...failures, `The request to ${action} ${collection}: ${problem}`]);
 }
 
-// Sends a request, after asking the user if the server has a warning. Returns the message to show.
+// Sends a request, after asking the user if the server has a warning.
 async function send(request, confirmed = false) {
   const { problem, warning } = await post("actions", { ...request, confirmed }, UNKNOWN_OUTCOME);
-  if (!warning) return problem ?? `Requested the ${request.action}.`;
+  if (!warning) return { problem, outcome: `Requested the ${request.action}.` };
   const isConfirmed = confirm(`${warning.replaceAll("`", '"')}.\n\nRequest the snapshot anyway?`);
-  return isConfirmed ? send(request, true) : "Nothing was requested.";
+  return isConfirmed ? send(request, true) : { outcome: "Nothing was requested." };
+}
+
+function showFailures(lines) {
+  failures = lines;
+  byId("failures").hidden = !lines.length;
+  setMessage(document.querySelector("#failures p"), lines.join("\n"));
 }
 
 function showMessage(dialog, text) {

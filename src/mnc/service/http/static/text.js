@@ -58,10 +58,11 @@ function offsetAt(time) {
   return `${minutes < 0 ? "-" : "+"}${digits(minutes / 60)}:${digits(minutes % 60)}`;
 }
 
-// The state is "capturing" for as long as the change stream is open, even if nothing can be published.
+// A collection that can't publish is "capturing" while its change stream is open, and otherwise
+// alternates between "restarting" and "starting". None of these words says that it is stuck.
 export function stateText({ state, level, troubles }) {
   if (troubles.some(({ code }) => code === "collection_missing")) return "not found";
-  return state === "capturing" && level === "error" ? "stalled" : state;
+  return level === "error" && ["capturing", "starting", "restarting"].includes(state) ? "stalled" : state;
 }
 
 // Returns a line for each request, such as "snapshot cancelled at 09:14:07 (16,000 documents)".

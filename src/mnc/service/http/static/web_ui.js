@@ -2,20 +2,17 @@
 
 import { chosen, openActions, setUpActions, showChosen, showSession } from "./actions.js";
 import { byId, setMessage, setTexts, showList } from "./dom.js";
-import { count, duration, earlierDate, numbers, rates, recentTime, requestLines, size, stateText, timeOfDay } from "./text.js";
+import { count, duration, earlierDate, numbers, rates, recentTime, requestLines, size, stateText, timeOfDay, withLocalTimes } from "./text.js";
 
 const INTERVAL_MS = 2000;
 const DIALOG_INTERVAL_MS = 500; // somebody is waiting for the outcome of a request
 const TIMEOUT_MS = 5000;
 const FRESH_MS = INTERVAL_MS + TIMEOUT_MS; // older figures mean that a poll has failed or was left out
 const ROWS = 50;
-const EVENTS = 20;
 const WORKER_LEVELS = { stuck: "error", "not running": "warning", unknown: "warning" };
 
 let wantedRows = ROWS;
 let order = ""; // "rate", "lag", or the worst problems first
-let latestEvents = [];
-let lastEvent = 0;
 let lastVerdict = null;
 let answeredAt = null;
 let failures = 0;
@@ -70,7 +67,7 @@ function showTroubles({ troubles }) {
 function fillTrouble(item, { level, severity, code, runbook, problem, remedy, state, collections, others }) {
   const names = collections.join(", ") + (others ? ` and ${numbers.format(others)} more` : "");
   // `state` completes a sentence about one collection, such as "is stopped".
-  setTexts(item, { ".who": collections.length === 1 ? `${names} ${state}` : names, ".code": code });
+  setTexts(item, { ".who": collections.length === 1 ? `${names} ${withLocalTimes(state)}` : names, ".code": code });
   setMessage(item.querySelector(".problem"), problem);
   setMessage(item.querySelector(".remedy"), remedy);
   item.dataset.level = severity === "critical" ? "error" : level;
@@ -96,7 +93,7 @@ function fillMember(item, member) {
     member.has_left && "stopped",
     !member.votes && "spare",
     count(member.collections, "collection"),
-    member.silent_since && `not responding since ${recentTime(member.silent_since)}`,
+    member.silent_since && !member.has_left && `not responding since ${recentTime(member.silent_since)}`,
   ];
   setTexts(item, { strong: member.name, span: facts.filter(Boolean).join(", ") });
   item.dataset.level = member.silent_since ? "error" : "well";
@@ -175,11 +172,19 @@ function forecast(seconds) {
 
 // --- collections ---------------------------------------------------------------------------------
 
-function showCollections({ collections, matching, total }) {
+function showCollections({ collections, matching, total, has_more }) {
+  const earlierRows = byId("rows").children.length;
   showList(byId("rows"), collections, { template: "row", keyOf: (it) => it.collection, fill: fillRow });
   const all = numbers.format(total);
-  setTexts(document, { "#found": matching === total ? all : `${numbers.format(matching)} of ${all}` });
-  byId("more").hidden = matching <= collections.length;
+  const omitted = has_more ? 0 : matching - collections.length;
+  const none = total && !matching ? "No collection matches the filter." : "";
+  setTexts(document, {
+    "#found": matching === total ? all : `${numbers.format(matching)} of ${all}`,
+    "#unlisted": omitted ? `And ${count(omitted, "more collection")}; use the filter to find them.` : none,
+  });
+  // The button's focus would be lost with it, so the first of the new rows takes it.
+  if (!has_more && document.activeElement === byId("more")) byId("rows").children[earlierRows]?.cells[0].focus();
+  byId("more").hidden = !has_more;
 }
 
 // The fields are those of `/status`, with `level` and `problem`; some may be missing.
@@ -229,20 +234,16 @@ function chart(counts) {
 
 // --- events --------------------------------------------------------------------------------------
 
-// An event arrives again whenever an instance begins to follow the stream anew.
 function showEvents(events) {
-  if (!events) return;
-  lastEvent = events.new.at(-1)?.number ?? lastEvent;
+  if (!events || byId("stored").querySelector("[open]")) return; // somebody is reading a payload
+  const { latest, problem, is_loading } = events;
   const keyOf = ({ stored_at_s, stream_seq }) => `${stored_at_s} ${stream_seq}`;
-  const distinct = new Map([...latestEvents, ...events.new].map((event) => [keyOf(event), event]));
-  const newestFirst = (a, b) => b.stored_at_s - a.stored_at_s || b.stream_seq - a.stream_seq;
-  latestEvents = [...distinct.values()].sort(newestFirst).slice(0, EVENTS);
   // The newest event of each earlier day is headed by its date.
-  const dates = latestEvents.map((event) => earlierDate(event.stored_at_s * 1000));
-  const dated = latestEvents.map((event, index) => ({ ...event, date: dates[index] === dates[index - 1] ? "" : dates[index] }));
+  const dates = latest.map((event) => earlierDate(event.stored_at_s * 1000));
+  const dated = latest.map((event, index) => ({ ...event, date: dates[index] === dates[index - 1] ? "" : dates[index] }));
   showList(byId("stored"), dated, { template: "event", keyOf, fill: fillEvent });
-  const none = events.is_loading ? "Loading…" : "No events are stored.";
-  setMessage(byId("quiet"), events.problem ?? (latestEvents.length ? "" : none));
+  const none = is_loading ? "Loading…" : "No events are stored.";
+  setMessage(byId("quiet"), problem ?? (latest.length ? "" : none));
 }
 
 function fillEvent(item, { date, stored_at_s, collection, operation, is_dead_letter, document_id, payload }) {
@@ -251,11 +252,11 @@ function fillEvent(item, { date, stored_at_s, collection, operation, is_dead_let
     time: timeOfDay(stored_at_s * 1000),
     ".operation": operation,
     ".source": is_dead_letter ? `${collection}, dead letter` : collection,
-    summary: document_id ?? "",
+    summary: document_id ?? "payload",
     pre: payload ?? "",
   });
   if (is_dead_letter) item.dataset.level = "warning";
-  item.querySelector("details").hidden = document_id === null;
+  item.querySelector("details").hidden = payload === null;
 }
 
 // --- polling -------------------------------------------------------------------------------------
@@ -268,7 +269,7 @@ async function poll() {
   const isReplaced = () => signal.aborted && signal.reason !== "late"; // by a newer request
   request = current;
   const query = new URLSearchParams({ name: byId("name").value.trim(), rows: wantedRows, sort: order });
-  if (byId("live").checked) query.set("after", lastEvent);
+  if (!byId("live").checked) query.set("events", "off");
   if (chosen) query.set("chosen", chosen);
   const late = setTimeout(() => current.abort("late"), TIMEOUT_MS);
   try {
