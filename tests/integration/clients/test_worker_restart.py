@@ -222,6 +222,31 @@ def test_a_rolling_deploy_adds_a_collection_and_is_rolled_back_while_all_replica
     _assert_no_overlap(mailer.steps())
 
 
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [("users", "orders,users"), *variants(("users", "ord*,users"), ("use*", "ord*,use*"))],
+)
+def test_an_added_collection_loses_nothing_that_is_written_while_the_command_runs(
+    old, new, start_own_nats, deploy, serve
+):
+    """The old replica handles later changes of its own collection until it leaves."""
+    users = {"worker": worker_permissions(has_several_collections=True)}
+    stream = LinkedStream(start_own_nats, deploy, users)
+    mailer = _mailer(serve, stream, concurrency=4, collection=old, fromNow=True)
+    mailer.add_replica()
+    _wait_for_pulls(mailer, stream, 1)
+    command = [sys.executable, "-m", "mnc", "workers", "set-collections", "mailer", new, "-y"]
+    stream.insert(["once"])
+    with subprocess.Popen(command, env=stream.deployment.settings, stderr=subprocess.PIPE) as run:
+        next(line for line in run.stderr if b"will read" in line)
+        stream.insert(["order"], "orders")
+        stream.insert(["user"])
+        assert not run.wait(TIMEOUT_S)
+    mailer.add_replica(collection=new.split(","))
+    mailer.wait(lambda it: it.steps("handled", key="order") and it.steps(key="user"), "both")
+    assert len(mailer.steps("handled", key="once")) == 1
+
+
 @pytest.mark.nightly
 def test_a_replica_that_was_frozen_during_a_restart_acknowledges_nothing_of_the_new_consumer(
     start_stream, serve, tmp_path

@@ -3,7 +3,7 @@
 import json
 import subprocess
 import sys
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from signal import SIGHUP, SIGINT, SIGKILL, SIGTERM
 
 import pytest
@@ -146,6 +146,28 @@ def test_an_interrupted_restart_does_not_lose_the_worker(deploy):
         assert subprocess.call(command, env=deployment.settings, timeout=90) == exit_code
     row = json.loads(_run(deployment, "--json"))
     assert (row["partitions"], row["backlog"]) == (1, 3)
+
+
+_WITH_A_FAST_CLOCK = """
+import time
+time.time = lambda now=time.time: now() + 7200
+from mnc.__main__ import main
+main()
+"""
+
+
+def test_a_restart_takes_its_times_from_the_servers_clock(deploy):
+    """A start in the stream's future would skip the backlog."""
+    deployment = deploy(collections=("users",))
+    connector = deployment.start_ready()
+    with RunningWorker(deployment):
+        pass
+    _publish(deployment, connector, range(3))
+    command = [sys.executable, "-c", _WITH_A_FAST_CLOCK, "workers", "restart", "mailer", "-y"]
+    said = subprocess.check_output([*command, "--ago", "1h"], env=deployment.settings, text=True)
+    assert "with 3 changes" in said
+    later = (datetime.now(UTC) + timedelta(hours=1)).isoformat()
+    assert "server's clock" in _run(deployment, "restart", "mailer", "--from", later, exit_code=2)
 
 
 def _without_permission_to_create(deploy, start_own_nats):
