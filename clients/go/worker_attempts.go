@@ -75,18 +75,19 @@ func (a *attempts) run(c *call) (err error) {
 // passBarrier says whether this partition is to handle the event now.
 func (a *attempts) passBarrier(c *call) (_ bool, err error) {
 	e, own := c.batch[0], noTurn
-	if a.number > 0 && needsNote(a.window, e) {
+	if a.number > 0 && e.boundary == beginBoundary && needsNote(a.window, e) {
 		if _, err := a.note(boundaryNote, e.stamp()); err != nil {
 			return false, err
 		}
 	}
+	b := newBarrier(a, e)
 	a.unlocked(func() {
 		err = a.group.retry(a.running, func(ctx context.Context, api *api) (err error) {
-			own, err = a.awaitTurn(ctx, api, e)
+			own, err = b.awaitTurn(ctx, api)
 			return err
 		})
 	})
-	if own == noTurn || !a.isHeldAtBarrier(e) {
+	if e.isPassed = false; own == noTurn || !a.isHeldAtBarrier(e) {
 		return false, err
 	}
 	c.isAtBarrier, c.beganAt = false, time.Now()
@@ -96,12 +97,16 @@ func (a *attempts) passBarrier(c *call) (_ bool, err error) {
 	return own == turnToHandle, nil
 }
 
-// noteBoundary writes in the background.
-func (a *attempts) noteBoundary(begin *entry) {
+// noteBoundary writes in the background. Only partition 0 notes an end: in the others, the note would
+// claim readiness.
+func (a *attempts) noteBoundary(e *entry) {
+	if a.number > 0 && e.boundary == endBoundary {
+		return
+	}
 	a.calls.Go(func() {
 		a.mu.Lock()
 		defer a.mu.Unlock()
-		_, err := a.note(boundaryNote, begin.stamp())
+		_, err := a.note(boundaryNote, e.stamp())
 		a.guard(err)
 	})
 }
@@ -400,7 +405,7 @@ func (a *attempts) note(name, text string) (isPermitted bool, err error) {
 // slowCalls returns the calls that have been running for that long, the oldest first.
 func (a *attempts) slowCalls(longerThan time.Duration) []*call {
 	beganBefore := time.Now().Add(-longerThan)
-	return filtered(a.active, func(c *call) bool { return c.beganAt.Before(beganBefore) })
+	return filtered(a.active, func(c *call) bool { return !c.isAtBarrier && c.beganAt.Before(beganBefore) })
 }
 
 func (a *attempts) hasSlowCall() bool { return len(a.slowCalls(slowCall)) > 0 }
@@ -418,7 +423,7 @@ func (a *attempts) warnIfSlow() {
 }
 
 func (a *attempts) warnOnce(c *call, effect string) {
-	if c.isAtBarrier || slices.Contains(c.warnings, effect) {
+	if slices.Contains(c.warnings, effect) {
 		return
 	}
 	c.warnings = append(c.warnings, effect)

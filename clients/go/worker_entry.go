@@ -49,6 +49,7 @@ type entry struct {
 	isShared          bool // whether every partition receives the message
 
 	state        entryState
+	isPassed     bool     // whether the partitions have agreed that later changes may pass this shared snapshot's end
 	isHeld       bool     // whether the entry is still in its window
 	wasStarted   bool     // whether a handler has had the change, and may have modified it
 	orderFailure *failure // that of OrderBy; every attempt fails with it

@@ -53,10 +53,10 @@ func (p *partition) view(state *consumerState) reportView {
 	if p.window.mode == windowComplete {
 		v.held = p.window.bySeq
 	}
-	if slow := filtered(p.attempts.slowCalls(p.report.slow), func(c *call) bool { return !c.isAtBarrier }); len(slow) > 0 {
+	if slow := p.attempts.slowCalls(p.report.slow); len(slow) > 0 {
 		v.slow = []int64{slow[0].batch[0].seq, int64(len(slow[0].batch))}
 	}
-	if barriers := filtered(p.window.entries, func(e *entry) bool { return e.key == "" }); len(barriers) > 0 {
+	if barriers := filtered(p.window.entries, p.window.isBarrier); len(barriers) > 0 {
 		v.barrier = barriers[0].change.Operation
 	}
 	return v

@@ -113,6 +113,13 @@ func (r *workerCore) step(name string, argument []byte) any {
 		last := lookAt(streams.Former)
 		last.extend(streams.Seen)
 		return last.compare(streams.Now)
+	case "agree_to_pass":
+		var seq int64
+		var isPassed bool
+		r.unpack(argument, &seq, &isPassed)
+		end := w.bySeq[seq]
+		end.isPassed = isPassed
+		return []bool{w.waitsForFailure(end), w.isOvertaken(end), w.isSuperseded(end)}
 	case "interrupt":
 		w.interrupt()
 	case "start":
@@ -172,8 +179,8 @@ func (r *workerCore) receive(argument []byte) {
 	e := &entry{message: &message{metadata: metadata}, receivedAt: r.now, maxBatch: 1}
 	r.unpack(argument, &e.seq, &metadata.Sequence.Consumer, &metadata.NumDelivered, &e.key, &pin)
 	e.key, e.orderKey, _ = strings.Cut(e.key, "/")
-	if e.change.Operation = map[string]string{"<": beginBoundary, ">": endBoundary}[e.key]; e.change.Operation != "" {
-		e.key = ""
+	if e.change.Operation = map[string]string{"<": beginBoundary, ">": endBoundary, "]": endBoundary}[e.key]; e.change.Operation != "" {
+		e.key, e.isShared = "", e.key == "]"
 	}
 	e.reply, e.earlierDeliveries = &nats.Msg{Header: nats.Header{"Nats-Pin-Id": {pin}}}, e.deliveries()-1
 	if e.key != "" {

@@ -12,10 +12,11 @@
 //     other messages go back to JetStream.
 //
 // A barrier, such as a drop, waits for all earlier changes, and all later ones wait for it. A
-// snapshot's boundaries are each half of a barrier, so that a failing document holds up only itself.
-// The begin passes what has failed, and later changes pass the end. An end that still waits for a
-// failing change when its collection's next snapshot begins is superseded, and gets no call: a copy
-// would remove the documents that the next snapshot hasn't reached yet.
+// snapshot's boundaries are barriers that make way for failures, so that a failing document holds up
+// only itself. The begin passes what has failed. Later changes pass the end only while it waits for a
+// failing change, and the end then waits for their calls. An end that still waits when its collection's
+// next snapshot begins is superseded, and gets no call: a copy would remove the documents that the next
+// snapshot hasn't reached yet.
 //
 // A replica has a claim for as long as it can prove that no other window has been complete since its
 // own. No other replica can be running a handler then, so two shortcuts are safe. The replica recalls
@@ -376,7 +377,7 @@ func (w *window) failedHeads() (heads []*entry) {
 	}
 	seen, mayOvertake, endSeq := map[string]bool{}, true, w.lastFailedSeq
 	w.lastFailedSeq = 0
-	for index, e := range w.entries {
+	for _, e := range w.entries {
 		if e.seq > endSeq {
 			break
 		}
@@ -384,13 +385,13 @@ func (w *window) failedHeads() (heads []*entry) {
 			w.lastFailedSeq = e.seq
 			isNext := mayOvertake && !e.isAmong(seen)
 			if e.key == "" || e.boundary != "" {
-				isNext = index == 0 || w.mayPassFailures(e)
+				isNext = w.mayStartEvent(e)
 			}
 			if isNext && e.isWaiting() {
 				heads = append(heads, e)
 			}
 		}
-		mayOvertake = mayOvertake && w.isKeyed && e.key != ""
+		mayOvertake = mayOvertake && w.isKeyed && !w.isBarrier(e)
 		e.addTo(seen)
 	}
 	return heads
@@ -411,7 +412,7 @@ func (f *front) extend(entries []*entry) {
 		f.keys = make(map[string]bool, 1+slices.IndexFunc(entries, (*entry).isWaiting))
 	}
 	for _, e := range entries[f.length:] {
-		if e.key == "" || (e.isWaiting() && !e.isAmong(f.keys)) {
+		if e.key == "" || e.boundary != "" || (e.isWaiting() && !e.isAmong(f.keys)) {
 			return
 		}
 		e.addTo(f.keys)
@@ -431,9 +432,12 @@ func (w *window) nextBatch(now time.Time, f *front, fromSeq int64, roles ...role
 	for _, e := range w.entries[f.length:] {
 		isDue := e.isWaiting() && !e.retryAt.After(now)
 		switch isReady := isDue && e.seq >= fromSeq && slices.Contains(roles, e.role()); {
-		case (e.key == "" || e.boundary != "") && isReady && batch == nil && (e == w.entries[0] || w.mayPassFailures(e)):
-			return []*entry{e}
-		case e.key == "":
+		case (e.key == "" || e.boundary != "") && isReady && w.mayStartEvent(e):
+			if batch == nil {
+				return []*entry{e}
+			}
+			return batch
+		case w.isBarrier(e):
 			return batch
 		case e.boundary != "":
 			e.addTo(blocked)
@@ -450,6 +454,43 @@ func (w *window) nextBatch(now time.Time, f *front, fromSeq int64, roles ...role
 	return batch
 }
 
+// isBarrier says whether no later change may start.
+func (w *window) isBarrier(e *entry) bool {
+	switch {
+	case e.boundary != endBoundary:
+		return e.key == ""
+	case e.isShared:
+		return !e.isPassed
+	}
+	return !w.waitsForFailure(e)
+}
+
+func (w *window) isFirst(e *entry) bool { return len(w.entries) > 0 && w.entries[0] == e }
+
+func (w *window) waitsForFailure(end *entry) bool {
+	return slices.ContainsFunc(w.entries, func(e *entry) bool {
+		return e.seq < end.seq && e.failures > 0 && e.state != entryDone
+	})
+}
+
+// isOvertaken says whether a later change has a call, which may be that of OnGiveUp.
+func (w *window) isOvertaken(end *entry) bool {
+	return slices.ContainsFunc(w.entries, func(e *entry) bool {
+		return e.seq > end.seq && !e.isWaiting() && e.state != entryDone
+	})
+}
+
+// mayStartEvent decides for an event without a document. A shared one then waits for other partitions.
+func (w *window) mayStartEvent(event *entry) bool {
+	switch {
+	case event.boundary != endBoundary:
+		return w.isFirst(event) || w.mayPassFailures(event)
+	case event.isShared && w.waitsForFailure(event): // to tell the other partitions
+		return w.entries[slices.IndexFunc(w.entries, func(e *entry) bool { return e.boundary != "" })] == event
+	}
+	return w.isFirst(event) && !w.isOvertaken(event)
+}
+
 // mayPassFailures says whether this is a snapshot's begin, and all before it waits for a failure.
 func (w *window) mayPassFailures(begin *entry) bool {
 	if begin.boundary != beginBoundary {
@@ -458,8 +499,8 @@ func (w *window) mayPassFailures(begin *entry) bool {
 	heldUp := map[string]bool{}
 	for _, e := range w.entries[:slices.Index(w.entries, begin)] {
 		isEnd := e.boundary == endBoundary
-		isHeldUp := e.failures > 0 || e.isAmong(heldUp) || (isEnd && len(heldUp) > 0)
-		if e.key == "" || !isHeldUp || (isEnd && e.collection == begin.collection) {
+		isHeldUp := e.failures > 0 || e.isAmong(heldUp) || isEnd
+		if w.isBarrier(e) || !isHeldUp || (isEnd && e.collection == begin.collection) {
 			return false
 		}
 		e.addTo(heldUp)
@@ -467,20 +508,19 @@ func (w *window) mayPassFailures(begin *entry) bool {
 	return true
 }
 
-// laterBegins returns the begins that can supersede a snapshot's end.
-func (w *window) laterBegins(end *entry) []*entry {
-	return filtered(w.entries, func(e *entry) bool {
+// isSuperseded says whether a later snapshot has begun while this end lets changes pass.
+func (w *window) isSuperseded(end *entry) bool {
+	return !w.isBarrier(end) && slices.ContainsFunc(w.entries, func(e *entry) bool {
 		return e.boundary == beginBoundary && e.collection == end.collection && e.seq > end.seq
 	})
 }
 
+// skipSupersededEnds leaves a shared end to partition 0, while that waits for the other partitions.
 func (w *window) skipSupersededEnds() {
-	isHeldUp := false
 	for _, e := range w.entries {
-		if isHeldUp && e.boundary == endBoundary && len(w.laterBegins(e)) > 0 {
+		if e.boundary == endBoundary && !e.isShared && w.isSuperseded(e) {
 			e.state = entryDone
 		}
-		isHeldUp = isHeldUp || (e.failures > 0 && e.state != entryDone)
 	}
 }
 

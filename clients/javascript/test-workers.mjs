@@ -11,7 +11,7 @@ import { Report } from "./src/worker/report.mjs";
 import { Scheduler } from "./src/worker/scheduler.mjs";
 import { Window } from "./src/worker/window.mjs";
 
-const BOUNDARIES = { "<": "snapshotBegin", ">": "snapshotEnd" };
+const BOUNDARIES = { "<": "snapshotBegin", ">": "snapshotEnd", "]": "snapshotEnd" };
 const toMs = (seconds) => seconds * 1000;
 const toSeqs = (entries) => entries.map((it) => it.seq);
 
@@ -47,7 +47,7 @@ class Core {
     const operation = BOUNDARIES[key];
     const change = operation ? { operation } : { key };
     const entry = new Entry(message, change, "users", this.nowMs, this.settings.batch_size);
-    this.window.receive(Object.assign(entry, { orderKey }));
+    this.window.receive(Object.assign(entry, { orderKey, isShared: key === "]" }));
   }
 
   confirm({ state, metadata, missing, asked, reported }) {
@@ -80,6 +80,12 @@ class Core {
     const look = new Look(new StreamState(former));
     look.extend(Date.parse(seen));
     return look.compare(new StreamState(now));
+  }
+
+  agree_to_pass([seq, isPassed]) {
+    const { window } = this;
+    const end = Object.assign(window.entries.get(seq), { isPassed });
+    return [window.waitsForFailure(end), window.isOvertaken(end), window.isSuperseded(end)];
   }
 
   interrupt() {

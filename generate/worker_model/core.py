@@ -26,7 +26,9 @@ from mnc_client.worker.window import Reading, Window
 Json = Mapping[str, Any]
 
 _CHANGE = make_change("insert", {"_id": 1})
-_BOUNDARIES = {"<": make_change("snapshotBegin"), ">": make_change("snapshotEnd")}
+_BEGIN, _END = make_change("snapshotBegin"), make_change("snapshotEnd")
+_BOUNDARIES = {"<": _BEGIN, ">": _END, "]": _END}
+"""`]` is an end that all partitions share."""
 
 
 class Settings(NamedTuple):
@@ -76,7 +78,7 @@ class Core:
         change, key = (_BOUNDARIES[key], "") if key in _BOUNDARIES else (_CHANGE, key)
         size = self._settings.batch_size if key else 1
         entry = Entry(Delivery.of(message), change, "users", key, self._now_s, count - 1, size)
-        entry.order_key = order_key
+        entry.order_key, entry.is_shared = order_key, keys == "]"
         self.window.receive(entry)
 
     def _confirm(self, read: Json) -> Json:
@@ -104,6 +106,12 @@ class Core:
         seen_s = int(datetime.fromisoformat(streams["seen"]).timestamp())
         look = Look.at(StreamState.of(streams["former"])).until(seen_s * NS)
         return look.compare(StreamState.of(streams["now"]))
+
+    def _agree_to_pass(self, agreement: Sequence[Any]) -> list[bool]:
+        """Set `is_passed` of a shared end, and answer what a barrier asks the window about it."""
+        window, end = self.window, self.window.entries[agreement[0]]
+        end.is_passed = agreement[1]
+        return [window.waits_for_failure(end), window.is_overtaken(end), window.is_superseded(end)]
 
     def _interrupt(self) -> None:
         self.window.interrupt()

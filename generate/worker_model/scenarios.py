@@ -168,6 +168,20 @@ def _snapshots_behind_a_bad_change(world: World) -> None:
     )
 
 
+def _slow_calls_around_a_snapshots_end(world: World) -> None:
+    """Pass the second end, which then waits for a slow call, and holds up another one's retry."""
+
+    def handler(attempt: Attempt) -> None:
+        attempt.takes_s = 2 if {2, 5, 6} & {*attempt.seqs} else 0.0625
+        if attempt.seqs in ([4], [7]) and attempt.number == 1:
+            attempt.outcome = "failed"
+
+    world.handler = handler
+    world.publish("a>bc>de")
+    world.run(4)
+    world.publish("f")
+
+
 def _restart_during_a_slow_call(world: World) -> None:
     """Kill the first command. One replica is frozen, and only finds the new consumer."""
 
@@ -227,6 +241,7 @@ _SCENARIOS: Final[Sequence[tuple[Callable[[World], None], Settings, int]]] = (
     (_snapshots_behind_a_bad_change, _CONCURRENT._replace(window=12), 1),
     (_snapshots_behind_a_bad_change, _BATCHES, 1),
     (_snapshots_behind_a_bad_change, _BATCHES._replace(concurrency=1), 1),
+    (_slow_calls_around_a_snapshots_end, _CONCURRENT, 1),
     (_restart_during_a_slow_call, _CONCURRENT, 2),
     (_stream_that_is_lost_twice, _CONCURRENT, 1),
     (_random_faults, _BATCHES._replace(ack_wait_s=10), 2),

@@ -253,6 +253,20 @@ def _a_rate_limit_pauses_for_at_most_an_hour(it: ScriptedReplica) -> None:
 
 
 @SCRIPTS.append
+def _a_shared_end_is_only_passed_once_the_partitions_agree(it: ScriptedReplica) -> None:
+    it.hold("a]b")
+    _expect(it.start(), [[1]])
+    it.step("fail", {"call": 0, "standby": False})
+    _expect((it.start(), it.start()), ([[2]], []))
+    _expect(it.step("agree_to_pass", [2, True]), [True, False, False])
+    _expect(it.start(), [[3]])
+    it.receive("c<", 4)
+    _expect((it.step("agree_to_pass", [2, True]), it.step("acknowledge")), ([True, True, True], []))
+    it.step("succeed", 2)
+    _expect((it.step("agree_to_pass", [2, False]), it.start()), ([True, False, False], []))
+
+
+@SCRIPTS.append
 def _a_stream_is_only_new_if_it_begins_after_the_last_look(it: ScriptedReplica) -> None:
     def time(second: int) -> str:
         return f"2026-01-01T00:00:{second:02}Z"

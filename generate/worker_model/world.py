@@ -158,9 +158,24 @@ class World:
                 passed.update(key.split("/"))
             elif seq not in pending or not _may_pass(key, passed):
                 raise GeneratorError(f"message {seq} is out of order at {self.now_s} s")
+        if self.settings.concurrency > 1:
+            self._check_ends(attempt)
         self.attempts.append(attempt)
         if attempt.outcome != "given up":
             self.handler(attempt)
+
+    def _check_ends(self, attempt: Attempt) -> None:
+        """Check that no call runs beside a snapshot's end, and that only a failure lets one pass."""
+        keys, entries = self.consumer.keys, attempt.replica.core.window.entries
+        running = [seq for it in attempt.replica.running.values() for seq in it.seqs]
+        # The calls of a window that the replica has lost continue.
+        running = [it for it in running if it in entries and entries[it].state == "running"]
+        if running[1:] and any(keys[it - 1] == ">" for it in running):
+            raise GeneratorError(f"a call runs beside a snapshot's end at {self.now_s} s")
+        failing = [seq for seq, it in entries.items() if it.failures and it.state != "done"]
+        for seq in range(min(entries), min([*failing, attempt.seqs[-1] - 1]) + 1):
+            if seq in entries and keys[seq - 1] == ">":
+                raise GeneratorError(f"the end {seq} is passed without a failure at {self.now_s} s")
 
 
 def _may_pass(key: str, earlier: set[str]) -> bool:

@@ -8,6 +8,7 @@ Each language has a worker program with this protocol:
   its callback for missed changes ends the worker. With `bson`, each step also has `bson_id` and
   `bson_document`, which it has converted back to canonical Extended JSON.
   With `orders`, the key of a change is its document's `order`; the function fails without one.
+  With `endGate`, the call for a snapshot's end waits until that file exists.
   With `stores`, it reports each change after storing it as JSON and restoring it.
 - The document directs the handler: it waits until the file `gate` exists, kills its process if the
   document has `kills`, and fails in the first `failures` attempts and while the file `outage`

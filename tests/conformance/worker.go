@@ -21,7 +21,7 @@ import (
 
 var options struct {
 	mnc.Worker
-	URL                                                       string
+	URL, EndGate                                              string
 	Collection                                                json.RawMessage // a string or a list
 	RetryDelayMs, AckWaitMs, TimeoutMs                        time.Duration
 	Skips, Decodes, Broken, StopsIfLost, BSON, Orders, Stores bool
@@ -69,6 +69,9 @@ func handle(ctx context.Context, changes []mnc.Change) error {
 			TakesMs      time.Duration
 		}
 		_ = json.Unmarshal(change.Document, &document) // a drop has none
+		if change.Operation == "snapshotEnd" {
+			document.Gate = options.EndGate
+		}
 		must(0, report("began", change, len(changes)))
 		for ; document.Gate != ""; time.Sleep(20 * time.Millisecond) {
 			if _, err := os.Stat(document.Gate); err == nil {

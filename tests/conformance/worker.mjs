@@ -32,7 +32,8 @@ function report(step, change, batch = 1) {
 async function handle(argument, signal) {
   const changes = options.batchSize ? argument : [argument];
   for (const change of changes) {
-    const { gate, kills, outage, limit, retryAfterMs, invalid, takesMs, failures = 0 } = change.document ?? {};
+    const document = change.operation === "snapshotEnd" ? { gate: options.endGate } : change.document;
+    const { gate, kills, outage, limit, retryAfterMs, invalid, takesMs, failures = 0 } = document ?? {};
     report("began", change, changes.length);
     while (gate && !existsSync(gate)) await sleep(20, null, { signal });
     if (takesMs) await sleep(takesMs);

@@ -39,6 +39,8 @@ def handle(argument):
     changes = argument if options["batchSize"] else [argument]
     for change in changes:
         document = change.document or {}
+        if change.operation == "snapshotEnd" and "endGate" in options:
+            document = {"gate": options["endGate"]}
         report("began", change, len(changes))
         while "gate" in document and not Path(document["gate"]).exists():
             time.sleep(0.02)

@@ -1,6 +1,6 @@
-"""Somebody else's snapshot doesn't stop a worker behind a failing document.
+"""A snapshot doesn't stop a worker behind a failing document, and no call runs beside its end.
 
-`tests/unit/clients/test_window.py` has the rules of one window. This test adds the partitions.
+`tests/unit/clients/test_window.py` has the rules of one window. These tests add the partitions.
 """
 
 import pytest
@@ -39,3 +39,50 @@ def test_failing_documents_hold_up_only_themselves_through_two_snapshots(
             assert all(it["sequence"] <= begin["sequence"] for it in before), each.name
         assert steps[-1] == end, each.name
         assert len({it["sequence"] for it in steps}) == len(stream.events()) - 1, each.name
+
+
+def _snapshot(stream):
+    assert stream.deployment.run("snapshot", "users", "--wait").returncode == 0
+
+
+def _unacknowledged(service, stream):
+    return [service.info(stream, it)["num_ack_pending"] for it in ("", "-1", "-2", "-3")]
+
+
+def test_no_partition_starts_a_call_while_the_end_is_handled(start_stream, serve, tmp_path):
+    stream = start_stream(NATS_SUBJECT=_PARTITIONED)
+    gate = tmp_path / "gate"
+    services = serve(stream.nats, replicas=2, concurrency=4, endGate=str(gate)).pull(stream, 2)
+    _snapshot(stream)
+    services.reach("began", operation="snapshotEnd")
+    stream.insert([4, 2, 5, 1])
+    services.wait(lambda it: _unacknowledged(it, stream) == [2] * 4, "the deliveries")
+    gate.touch()
+    for each in services.expect(["", "", 4, 2, 5, 1]).stop():
+        assert [it["key"] for it in each.steps()[:4]] == [""] * 4, each.name
+
+
+@pytest.mark.parametrize(("failing", "slow"), [(2, 5), *variants((4, 2), (2, 4))])
+def test_the_end_waits_for_a_call_that_has_passed_it_in_another_partition(
+    failing, slow, start_stream, serve, tmp_path
+):
+    stream = start_stream(NATS_SUBJECT=_PARTITIONED)
+    (down := tmp_path / "down").touch()
+    stream.insert([failing], outage=str(down))
+    services = serve(stream.nats, concurrency=4).reach("began")
+    _snapshot(stream)
+    stream.insert([slow], gate=str(tmp_path / "gate"))
+    services.reach("began", key=str(slow))
+    down.unlink()
+
+    def passing(service):
+        infos = (service.info(stream, it) for it in ("", "-1", "-2", "-3"))
+        return sum(bool(it["config"]["metadata"].get("mnc.passing")) for it in infos)
+
+    services.reach("handled", operation="read").wait(lambda it: passing(it) == 1, "one note")
+    stream.insert([1])
+    services.wait(lambda it: _unacknowledged(it, stream)[3] == 2, "the delivery")
+    (tmp_path / "gate").touch()
+    for each in services.reach("handled", key="1").stop():
+        last = [(it["step"], it["key"]) for it in each.steps()[-5:-1]]
+        assert last == [("handled", str(slow)), ("began", ""), ("handled", ""), ("began", "1")]

@@ -77,6 +77,33 @@ def test_snapshot_boundaries_wait_for_running_calls_and_all_come_if_nothing_fail
     assert world.attempts[1].began_at_s > 2
 
 
+def _calls_with_a_slow_end(keys, failures, slow_seq=0):
+    """Return the successful calls by sequence number. `failures` has each change's count."""
+
+    def handler(attempt):
+        (seq,) = attempt.seqs
+        attempt.takes_s = 3 if seq == slow_seq or keys[seq - 1] == ">" else 0.0625
+        attempt.outcome = "failed" if attempt.number <= failures.get(seq, 0) else "handled"
+
+    world = World(_CONCURRENT)
+    world.handler = handler
+    world.publish(keys)
+    world.finish()
+    return {it.seqs[0]: it.began_at_s for it in world.attempts if it.outcome == "handled"}
+
+
+@pytest.mark.parametrize("failures", [{}, {3: 1}], ids=["slow", "failing"])
+def test_later_changes_wait_for_the_sweep_at_a_snapshots_end(failures):
+    """A sweep removes whatever it hasn't seen stored, which would include these changes."""
+    began_at_s = _calls_with_a_slow_end("<a>b", failures, slow_seq=2)
+    assert began_at_s[4] >= began_at_s[3] + 3
+
+
+def test_a_snapshots_end_waits_for_the_calls_that_have_passed_it():
+    began_at_s = _calls_with_a_slow_end("<a>b", {2: 1}, slow_seq=4)
+    assert began_at_s[4] < began_at_s[2] < began_at_s[4] + 3 <= began_at_s[3]
+
+
 def test_a_snapshot_begin_does_not_pass_a_drop_that_waits_for_a_failing_document():
     world = World(_CONCURRENT)
     world.publish(["a", "b", "", "<", "c"])

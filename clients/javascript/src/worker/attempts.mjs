@@ -4,7 +4,7 @@ import { setTimeout as sleep } from "node:timers/promises";
 import { asOutboxMessage, decode, noDocument } from "../decoding.mjs";
 import { toMs } from "../delivery.mjs";
 import { warn, workLost } from "../errors.mjs";
-import { BOUNDARY_NOTE, needsNote, passBarrier } from "./barrier.mjs";
+import { BOUNDARY_NOTE, Barrier, needsNote } from "./barrier.mjs";
 import { toFailure } from "./causes.mjs";
 import { copyMessage } from "./copies.mjs";
 import { SUSPECT_NOTE, markSuspects } from "./handover.mjs";
@@ -96,7 +96,9 @@ export class Attempts {
   async #passBarrier(call) {
     const [group, number, window, [entry]] = [this.#group, this.#number, this.#window, call.batch];
     if (number && needsNote(window, entry)) await this.noteBoundary(entry);
-    const turn = await group.retry((api) => passBarrier(api, group, number, window, entry));
+    const barrier = new Barrier(group, number, window, entry, () => this.#replica.scheduleSoon());
+    const turn = await group.retry((api) => barrier.wait(api));
+    entry.isPassed = false;
     if (!turn) return false;
     call.isAtBarrier = false;
     call.beganAtMs = now();
@@ -104,9 +106,13 @@ export class Attempts {
     return turn === "handle";
   }
 
-  /** @param {Entry} begin */
-  noteBoundary(begin) {
-    return this.#note(BOUNDARY_NOTE, begin.stamp);
+  /**
+   * Only partition 0 notes an end: in the others, the note would claim readiness.
+   *
+   * @param {Entry} entry
+   */
+  async noteBoundary({ boundary, stamp }) {
+    if (!this.#number || boundary === "snapshotBegin") await this.#note(BOUNDARY_NOTE, stamp);
   }
 
   /**
@@ -432,7 +438,7 @@ export class Attempts {
   /** Return the calls that have been running for that long, the oldest first. */
   slowCalls(longerThanMs = SLOW_MS) {
     const beganBeforeMs = now() - longerThanMs;
-    return [...this.running.keys()].filter((it) => it.beganAtMs < beganBeforeMs);
+    return [...this.running.keys()].filter((it) => !it.isAtBarrier && it.beganAtMs < beganBeforeMs);
   }
 
   /** Say whether a slow call has taken twice as long as any that has succeeded. */
@@ -454,7 +460,7 @@ export class Attempts {
    */
   #warnOnce(call, effect) {
     const logged = this.running.get(call);
-    if (call.isAtBarrier || !logged || logged.includes(effect)) return;
+    if (!logged || logged.includes(effect)) return;
     logged.push(effect);
     const [first, ...others] = call.batch;
     const more = others.length ? `, and ${others.length} more` : "";

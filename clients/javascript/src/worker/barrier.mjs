@@ -1,22 +1,30 @@
 // Orders an event of the whole collection, such as a drop, with all partitions.
 //
-// The event reaches every partition's consumer. Partition 0 handles it once the others have finished
-// their earlier changes, and they acknowledge their copies only after that. The others don't wait at
-// a snapshot's end, which later changes may pass.
+// The event reaches every partition's consumer. Partition 0 handles it once the others have
+// finished their earlier changes, and they acknowledge their copies only after that.
 //
 // The partitions see each other's ack floors. A failing change keeps the floor from reaching a
-// snapshot's begin, so its partition leaves a note instead: partition 0 when it has acknowledged the
-// begin, and any other when it is ready for it.
+// snapshot's boundary, so its partition leaves a note instead: partition 0 when it has acknowledged
+// the boundary, and any other when it is ready for a begin.
+//
+// A snapshot's end may wait for a failing change in any partition. A second note, `mnc.passing`,
+// then says that a partition lets later changes pass. The failing partition writes it, partition 0
+// follows that one, and the others follow partition 0. Each partition writes its note *before* it
+// checks the reason, and removes it after the last of those calls. Partition 0 removes its own note
+// before it reads the others', and handles the end only if none is left. So one of the two sides
+// always sees the other.
 
 import { setTimeout as sleep } from "node:timers/promises";
 import { firstAfter } from "./group.mjs";
 
 /** @import { Api } from "../session.mjs" */
+/** @import { ConsumerState } from "./consumer.mjs" */
 /** @import { Entry } from "./entry.mjs" */
 /** @import { Group } from "./group.mjs" */
 /** @import { Window } from "./window.mjs" */
 
 export const BOUNDARY_NOTE = "mnc.boundary";
+const PASSING_NOTE = "mnc.passing";
 
 /**
  * Say whether the ack floor can't show the other partitions that this one is at `entry`.
@@ -25,46 +33,113 @@ export const BOUNDARY_NOTE = "mnc.boundary";
  * @param {Entry} entry
  */
 export const needsNote = (window, { isShared, boundary, seq }) =>
-  isShared && boundary === "snapshotBegin" && window.list().some((it) => it.seq < seq);
+  isShared && boundary !== "" && window.list().some((it) => it.seq < seq);
 
-/**
- * Wait for this partition's turn at an event. Returns null if the window loses the event.
- *
- * @param {Api} api
- * @param {Group} group
- * @param {number} number
- * @param {Window} window
- * @param {Entry} entry
- * @returns {Promise<"handle" | "acknowledge" | null>}
- */
-export async function passBarrier(api, group, number, window, entry) {
-  const isHeld = () => window.holds(entry) && window.mode === "complete";
-  const [{ seq }, isEnd] = [entry, entry.boundary === "snapshotEnd"];
-  if (number && isEnd) return "acknowledge";
-  let pauseMs = 20;
-  for (const other of number ? [0] : [...group.consumers.keys()].slice(1)) {
-    let busyAtSeq = -1;
-    for (;;) {
-      const state = await group.consumers[other].read(api);
-      if (state.acknowledgedSeq >= seq || (state.deliveredSeq > seq && !state.isPinned)) break;
-      const note = state.metadata[BOUNDARY_NOTE];
-      if (note === entry.stamp) break;
-      if (other && state.deliveredSeq >= seq) {
-        if (state.unacknowledged === 1) break;
-        // The consumer doesn't say which messages are unacknowledged, only where they begin.
-        if (state.acknowledgedSeq !== busyAtSeq) {
-          busyAtSeq = state.acknowledgedSeq;
-          const oldest = await firstAfter(api, group.filters(other)[0], busyAtSeq);
-          if (!oldest || oldest.seq > seq) break;
-        }
-      }
-      if (!isHeld()) return null;
-      const isSuperseded = isEnd && window.laterBegins(entry).some((it) => it.stamp === note);
-      if (isSuperseded) return "acknowledge";
-      pauseMs = Math.min(2 * pauseMs, 1000);
+/** One partition's wait at an event. */
+export class Barrier {
+  #busyAtSeq = -1;
+  #awaited;
+  #entry;
+  #group;
+  #number;
+  #resume;
+  #wantsNote;
+  #window;
+
+  /**
+   * @param {Group} group
+   * @param {number} number
+   * @param {Window} window
+   * @param {Entry} entry
+   * @param {() => void} resume Is called when later changes may start.
+   */
+  constructor(group, number, window, entry, resume) {
+    this.#awaited = number ? [0] : [...group.consumers.keys()].slice(1);
+    this.#entry = entry;
+    this.#group = group;
+    this.#number = number;
+    this.#resume = resume;
+    this.#wantsNote = window.isOvertaken(entry);
+    this.#window = window;
+  }
+
+  /**
+   * Wait for this partition's turn. Returns null if the window loses the event.
+   *
+   * @param {Api} api
+   * @returns {Promise<"handle" | "acknowledge" | null>}
+   */
+  async wait(api) {
+    const isEnd = this.#entry.boundary === "snapshotEnd";
+    for (let pauseMs = 40; ; pauseMs = Math.min(2 * pauseMs, 1000)) {
+      const turn = await (isEnd ? this.#lookAtEnd(api) : this.#look(api));
+      if (!this.#window.holds(this.#entry) || this.#window.mode !== "complete") return null;
+      if (turn) return turn;
       await sleep(pauseMs, null, { signal: api.signal });
     }
   }
-  if (!isHeld()) return null;
-  return number ? "acknowledge" : "handle";
+
+  /** @param {Api} api */
+  async #look(api) {
+    if (await this.#firstAwaited(api)) return null;
+    return this.#number ? "acknowledge" : "handle";
+  }
+
+  /** @param {Api} api */
+  async #lookAtEnd(api) {
+    const [window, end, { consumers }] = [this.#window, this.#entry, this.#group];
+    const text = this.#wantsNote ? end.stamp : "";
+    const isPermitted = await consumers[this.#number].note(api, PASSING_NOTE, () => text);
+    const awaited = await this.#firstAwaited(api);
+    if (this.#number && !awaited) return "acknowledge";
+    const isHeldUp = window.waitsForFailure(end) || (!!awaited && this.#isPassing(awaited));
+    end.isPassed = isHeldUp && isPermitted && text !== "";
+    this.#wantsNote = isHeldUp || window.isOvertaken(end);
+    if (end.isPassed) this.#resume();
+    if (this.#number) return null;
+    if (window.isSuperseded(end)) return "acknowledge";
+    if (awaited || text || this.#wantsNote || !window.isFirst(end)) return null;
+    for (const other of consumers.slice(1)) {
+      if (this.#isPassing(await other.read(api))) return null;
+    }
+    return "handle";
+  }
+
+  /** @param {ConsumerState} state */
+  #isPassing({ metadata, acknowledgedSeq }) {
+    return metadata[PASSING_NOTE] === this.#entry.stamp && acknowledgedSeq < this.#entry.seq;
+  }
+
+  /**
+   * Return the state of a partition that this one still waits for.
+   *
+   * @param {Api} api
+   */
+  async #firstAwaited(api) {
+    while (this.#awaited.length) {
+      const state = await this.#group.consumers[this.#awaited[0]].read(api);
+      if (!(await this.#isReady(api, this.#awaited[0], state))) return state;
+      this.#awaited.shift();
+      this.#busyAtSeq = -1;
+    }
+    return null;
+  }
+
+  /**
+   * @param {Api} api
+   * @param {number} other
+   * @param {ConsumerState} state
+   */
+  async #isReady(api, other, state) {
+    const { seq, stamp } = this.#entry;
+    if (state.acknowledgedSeq >= seq || (state.deliveredSeq > seq && !state.isPinned)) return true;
+    if (state.metadata[BOUNDARY_NOTE] === stamp) return true;
+    if (!other || state.deliveredSeq < seq) return false;
+    if (state.unacknowledged === 1) return true;
+    // The consumer doesn't say which messages are unacknowledged, only where they begin.
+    if (state.acknowledgedSeq === this.#busyAtSeq) return false;
+    const oldest = await firstAfter(api, this.#group.filters(other)[0], state.acknowledgedSeq);
+    this.#busyAtSeq = state.acknowledgedSeq;
+    return !oldest || oldest.seq > seq;
+  }
 }

@@ -24,6 +24,8 @@ export class Entry {
   orderFailure = null;
   /** Whether every partition receives the message. */
   isShared = false;
+  /** Whether the partitions have agreed that later changes may pass this shared snapshot's end. */
+  isPassed = false;
   /**
    * A change is `failed` until the replica has decided what follows.
    *

@@ -71,7 +71,7 @@ function write(replica, number, api) {
  */
 function toView({ partitions, report }, number, state) {
   const { window, attempts } = partitions[number];
-  const slow = attempts.slowCalls(report.slowMs).find((it) => !it.isAtBarrier);
+  const slow = attempts.slowCalls(report.slowMs).at(0);
   return {
     partition: number,
     note: state.metadata[REPORT_NOTE] ?? "",
@@ -84,6 +84,6 @@ function toView({ partitions, report }, number, state) {
     ownPin: window.pin,
     held: window.mode === "complete" ? window.entries : null,
     slow: slow ? [slow.batch[0].seq, slow.batch.length] : null,
-    barrier: window.list().find((it) => !it.key)?.operation ?? "",
+    barrier: window.list().find((it) => window.isBarrier(it))?.operation ?? "",
   };
 }

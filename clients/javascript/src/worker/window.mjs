@@ -12,10 +12,11 @@
 //    other messages go back to JetStream.
 //
 // A *barrier*, such as a drop, waits for all earlier changes, and all later ones wait for it. A
-// snapshot's boundaries are each half of a barrier, so that a failing document holds up only itself.
-// The begin passes what has failed, and later changes pass the end. An end that still waits for a
-// failing change when its collection's next snapshot begins is *superseded*, and gets no call: a copy
-// would remove the documents that the next snapshot hasn't reached yet.
+// snapshot's boundaries are barriers that make way for failures, so that a failing document holds
+// up only itself. The begin passes what has failed. Later changes pass the end only while it waits
+// for a failing change, and the end then waits for their calls. An end that still waits when its
+// collection's next snapshot begins is *superseded*, and gets no call: a copy would remove the
+// documents that the next snapshot hasn't reached yet.
 //
 // A replica has a *claim* for as long as it can prove that no other window has been complete since
 // its own. No other replica can be running a handler then, so two shortcuts are safe. The replica
@@ -81,7 +82,8 @@ export class Front {
   extend(entries) {
     for (const entry of entries) {
       if (entry.seq <= this.lastSeq) continue;
-      if (!entry.key || (entry.state === "waiting" && !entry.isAmong(this.keys))) return;
+      const mayStart = entry.state === "waiting" && !entry.isAmong(this.keys);
+      if (mayStart || !entry.key || entry.boundary) return;
       entry.addTo(this.keys);
       this.lastSeq = entry.seq;
     }
@@ -463,10 +465,10 @@ export class Window {
         const isNext =
           entry.key && !entry.boundary
             ? mayOvertake && !entry.isAmong(seen)
-            : !seen.size || this.#mayPassFailures(entry);
+            : this.#mayStartEvent(entry);
         if (isNext && entry.state === "waiting") heads.push(entry);
       }
-      mayOvertake &&= this.#isKeyed && entry.key !== "";
+      mayOvertake &&= this.#isKeyed && !this.isBarrier(entry);
       entry.addTo(seen);
     }
     return heads;
@@ -490,9 +492,8 @@ export class Window {
       const isDue = entry.state === "waiting" && entry.retryAtMs <= nowMs;
       let isReady = isDue && entry.seq >= fromSeq && roles.includes(entry.role);
       if (!entry.key || entry.boundary) {
-        const isFirst = !front.keys.size && !blocked.size && !batch.length;
-        if (isReady && !batch.length && (isFirst || this.#mayPassFailures(entry))) return [entry];
-        if (!entry.key) return batch;
+        if (isReady && this.#mayStartEvent(entry)) return batch.length ? batch : [entry];
+        if (this.isBarrier(entry)) return batch;
         isReady = false;
       }
       const mayRun = isReady && !entry.isAmong(front.keys) && !entry.isAmong(blocked);
@@ -506,6 +507,48 @@ export class Window {
   }
 
   /**
+   * Say whether no later change may start.
+   *
+   * @param {Entry} entry
+   */
+  isBarrier(entry) {
+    if (entry.boundary !== "snapshotEnd") return !entry.key;
+    return !(entry.isShared ? entry.isPassed : this.waitsForFailure(entry));
+  }
+
+  /** @param {Entry} entry */
+  isFirst(entry) {
+    return this.entries.values().next().value === entry;
+  }
+
+  /** @param {Entry} end */
+  waitsForFailure({ seq }) {
+    return this.list().some((it) => it.seq < seq && it.failures > 0 && it.state !== "done");
+  }
+
+  /**
+   * Say whether a later change has a call, which may be that of `onGiveUp`.
+   *
+   * @param {Entry} end
+   */
+  isOvertaken({ seq }) {
+    return this.list().some((it) => it.seq > seq && ["running", "failed"].includes(it.state));
+  }
+
+  /**
+   * Decide for an event without a document. A shared one then waits for other partitions.
+   *
+   * @param {Entry} event
+   */
+  #mayStartEvent(event) {
+    if (event.boundary !== "snapshotEnd") return this.isFirst(event) || this.#mayPassFailures(event);
+    if (event.isShared && this.waitsForFailure(event)) {
+      return this.list().find((it) => it.boundary) === event; // to tell the other partitions
+    }
+    return this.isFirst(event) && !this.isOvertaken(event);
+  }
+
+  /**
    * Say whether this is a snapshot's begin, and all before it waits for a failure.
    *
    * @param {Entry} begin
@@ -515,30 +558,29 @@ export class Window {
     const heldUp = new Set();
     for (const entry of this.entries.values()) {
       if (entry === begin) return true;
-      if (!entry.key || (entry.boundary && entry.collection === begin.collection)) break;
-      if (!(entry.failures || entry.isAmong(heldUp) || (entry.boundary && heldUp.size))) break;
+      if (this.isBarrier(entry) || (entry.boundary && entry.collection === begin.collection)) break;
+      if (!(entry.failures || entry.isAmong(heldUp) || entry.boundary)) break;
       entry.addTo(heldUp);
     }
     return false;
   }
 
   /**
-   * Return the begins that can supersede a snapshot's end.
+   * Say whether a later snapshot has begun while this end lets changes pass.
    *
    * @param {Entry} end
    */
-  laterBegins({ collection, seq }) {
+  isSuperseded(end) {
+    if (this.isBarrier(end)) return false;
     const begins = this.list().filter((it) => it.boundary === "snapshotBegin");
-    return begins.filter((it) => it.collection === collection && it.seq > seq);
+    return begins.some((it) => it.collection === end.collection && it.seq > end.seq);
   }
 
+  /** Partition 0 decides about a shared end, while that waits for the other partitions. */
   #skipSupersededEnds() {
-    let isHeldUp = false;
     for (const entry of this.entries.values()) {
-      if (isHeldUp && entry.boundary === "snapshotEnd" && this.laterBegins(entry).length) {
-        entry.state = "done";
-      }
-      isHeldUp ||= entry.failures > 0 && entry.state !== "done";
+      const isOwnEnd = entry.boundary === "snapshotEnd" && !entry.isShared;
+      if (isOwnEnd && this.isSuperseded(entry)) entry.state = "done";
     }
   }
 
@@ -575,5 +617,5 @@ export class Window {
 function markBoundary(entry) {
   const { operation, seq } = entry;
   if (operation === "snapshotBegin" || operation === "snapshotEnd") entry.boundary = operation;
-  if (operation === "snapshotEnd") entry.key = String(seq); // no other has this key, so all may pass
+  if (operation === "snapshotEnd") entry.key = String(seq); // no other has this key, so any may pass
 }

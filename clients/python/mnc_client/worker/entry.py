@@ -36,6 +36,8 @@ class Entry:
     """What `order_by` has raised. Every attempt fails with it."""
     is_shared: bool = False
     """Whether every partition receives the message."""
+    is_passed: bool = False
+    """Whether the partitions have agreed that later changes may pass this shared snapshot's end."""
     state: Literal["waiting", "running", "failed", "done"] = "waiting"
     """A change is `failed` until the replica has decided what follows."""
     retry_at_s: float = 0

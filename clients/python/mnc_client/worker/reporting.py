@@ -41,8 +41,8 @@ class Reporter:
 
     def _view(self, state: ConsumerState) -> View:
         window, calls = self._window, self._attempts.slow_calls(self._report.slow_s)
-        slow = (it.batch for it in calls if not it.is_at_barrier)
-        barriers = (it for it in window.entries.values() if not it.key)
+        slow = (it.batch for it in calls)
+        barriers = filter(window.is_barrier, window.entries.values())
         return View(
             partition=self._number,
             note=state.metadata.get(NOTE, ""),

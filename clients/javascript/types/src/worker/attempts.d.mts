@@ -13,8 +13,12 @@ export class Attempts {
     standbys: Standbys;
     /** @param {Call} call */
     start(call: Call): void;
-    /** @param {Entry} begin */
-    noteBoundary(begin: Entry): Promise<boolean>;
+    /**
+     * Only partition 0 notes an end: in the others, the note would claim readiness.
+     *
+     * @param {Entry} entry
+     */
+    noteBoundary({ boundary, stamp }: Entry): Promise<void>;
     /**
      * Drop the stuck changes that the consumer no longer has, and those to be skipped.
      *

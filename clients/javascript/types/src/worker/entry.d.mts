@@ -28,6 +28,8 @@ export class Entry {
     orderFailure: Failure | null;
     /** Whether every partition receives the message. */
     isShared: boolean;
+    /** Whether the partitions have agreed that later changes may pass this shared snapshot's end. */
+    isPassed: boolean;
     /**
      * A change is `failed` until the replica has decided what follows.
      *

@@ -138,11 +138,27 @@ export class Window {
         front?: Front;
     }): Entry[];
     /**
-     * Return the begins that can supersede a snapshot's end.
+     * Say whether no later change may start.
+     *
+     * @param {Entry} entry
+     */
+    isBarrier(entry: Entry): boolean;
+    /** @param {Entry} entry */
+    isFirst(entry: Entry): boolean;
+    /** @param {Entry} end */
+    waitsForFailure({ seq }: Entry): boolean;
+    /**
+     * Say whether a later change has a call, which may be that of `onGiveUp`.
      *
      * @param {Entry} end
      */
-    laterBegins({ collection, seq }: Entry): Entry[];
+    isOvertaken({ seq }: Entry): boolean;
+    /**
+     * Say whether a later snapshot has begun while this end lets changes pass.
+     *
+     * @param {Entry} end
+     */
+    isSuperseded(end: Entry): boolean;
     /**
      * Return the handled changes to acknowledge at once, each document's in their order.
      *
