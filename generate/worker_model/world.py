@@ -165,7 +165,7 @@ class World:
             self.handler(attempt)
 
     def _check_ends(self, attempt: Attempt) -> None:
-        """Check that no call runs beside a snapshot's end, and that only a failure lets one pass."""
+        """Check that no call runs beside an end, and that only a failure lets one pass it."""
         keys, entries = self.consumer.keys, attempt.replica.core.window.entries
         running = [seq for it in attempt.replica.running.values() for seq in it.seqs]
         # The calls of a window that the replica has lost continue.

@@ -32,7 +32,7 @@ function report(step, change, batch = 1) {
 async function handle(argument, signal) {
   const changes = options.batchSize ? argument : [argument];
   for (const change of changes) {
-    const document = change.operation === "snapshotEnd" ? { gate: options.endGate } : change.document;
+    const document = change.operation === "snapshotEnd" ? { gate: endGate } : change.document;
     const { gate, kills, outage, limit, retryAfterMs, invalid, takesMs, failures = 0 } = document ?? {};
     report("began", change, changes.length);
     while (gate && !existsSync(gate)) await sleep(20, null, { signal });
@@ -57,7 +57,7 @@ async function giveUp(change) {
   throw new Error("the dead letter was not stored");
 }
 
-const { url, collection, name, skips, decodes, broken, stopsIfLost, bson, orders, stores, ...options } =
+const { url, collection, name, skips, decodes, broken, stopsIfLost, endGate, bson, orders, stores, ...options } =
   JSON.parse(process.argv[2]);
 if (orders) options.orderBy = (change) => change.document.order.toString();
 const { EJSON } = bson ? await import("bson") : {};

@@ -420,12 +420,9 @@ def test_a_revert_is_reported_across_an_upgrade_and_for_a_new_worker(start_strea
 
 
 @pytest.mark.nightly
-@pytest.mark.parametrize("is_rolled_back", [False, True])
-def test_a_gap_that_the_last_release_has_left_undated_is_found_in_the_stream(
-    start_stream, serve, is_rolled_back
-):
-    """That release keeps only the former filters, whether it makes the revert or runs after it."""
-    shape, old = SHAPES[1], released_version(LAST_RELEASE)
+def test_a_gap_that_an_earlier_release_has_left_undated_is_found_in_the_stream(start_stream, serve):
+    """Version 0.6.0 stored only the former filters."""
+    shape, old = SHAPES[1], released_version("670b3d0c")
     stream = start_stream(NATS_SUBJECT=shape, **_WITHOUT_DELETES)
     sender, deployment = _Sender(stream.users, is_outbox=False), stream.deployment
     sender.publish(stream.connector, range(3))
@@ -433,9 +430,7 @@ def test_a_gap_that_the_last_release_has_left_undated_is_found_in_the_stream(
     worker.add_replica()
     worker.wait(sender.is_handled_by, "the first changes")
     _stop(worker)
-    _use(stream, SHAPES[0], sender, **({} if is_rolled_back else old))
-    if is_rolled_back:
-        _use(stream, shape, sender)
+    _use(stream, SHAPES[0], sender, **old)
     _use(stream, shape, sender, **old)
     _use(stream, shape, sender)
     assert _reported(deployment.run("check").stdout) == {"billing"}
