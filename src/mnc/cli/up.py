@@ -1,5 +1,6 @@
 """`mnc up`: runs the connector with an embedded MongoDB and NATS."""
 
+import math
 import os
 import random
 import secrets
@@ -9,15 +10,18 @@ from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
-from typing import Any
+from tempfile import TemporaryDirectory
+from typing import Any, Literal
 
 import click
 import trio
 from click.core import ParameterSource
 from trio_util import move_on_when
 
+from mnc.cli.async_output import Output
 from mnc.cli.output import print_line
 from mnc.cli.signals import shut_down_on_signals
+from mnc.cli.up_control import Connector, answer_requests
 from mnc.cli.up_settings import DATABASE, UpSettings
 from mnc.cli.up_view import Addresses, addresses_of, show_events
 from mnc.config import Settings
@@ -29,17 +33,16 @@ from mnc.embedded.images import keep_images_enabled
 from mnc.embedded.servers import ServerProcess, is_port_taken, start_nats_server
 from mnc.encode.subject import all_events
 from mnc.errors import ConfigError, NatsError
+from mnc.json_text import to_json
 from mnc.model import Namespace
 from mnc.nats.connection.session import NatsSession
 from mnc.nats.read.tail import StreamFollower
-from mnc.service import RunningService, run_service
 from mnc.tail.follow import next_events
 from mnc.telemetry.logging import configure_logging
 
 _PORTS = {"mongo": 27017, "nats": 4222, "http": 3000}
 
 _CHECK_INTERVAL_S = 0.5
-_READY_INTERVAL_S = 0.1
 
 
 def _port_option(server: str, whose: str, *, envvar: str | None = None) -> Callable[..., Any]:
@@ -91,6 +94,18 @@ def _collections(_: click.Context, __: click.Parameter, value: str) -> tuple[str
     help="The folder for the servers' data.",
 )
 @click.option("--reset", is_flag=True, help="Remove the data of earlier runs first.")
+@click.option(
+    "--json",
+    "as_json",
+    is_flag=True,
+    help="Once ready, print the addresses as one line of JSON, and don't show events.",
+)
+@click.option(
+    "--for-tests",
+    is_flag=True,
+    help="Like --json, but use free ports and a temporary folder, enable pre- and post-images only "
+    "with --create-collections, and stop when standard input is closed.",
+)
 @_port_option("mongo", "MongoDB's")
 @_port_option("nats", "The NATS server's")
 @_port_option("http", "The connector's", envvar="HTTP_PORT")
@@ -105,6 +120,8 @@ def up(
     create_collections: bool,
     data_dir: Path,
     reset: bool,
+    as_json: bool,
+    for_tests: bool,
     mongo_port: int | None,
     nats_port: int | None,
     http_port: int | None,
@@ -148,22 +165,40 @@ def up(
         create += settings.selections.names
     # SIGTERM acts like Ctrl-C, so that a server that is just starting is stopped, too.
     signal.signal(signal.SIGTERM, lambda *_: signal.raise_signal(signal.SIGINT))
-    with open_data_folder(data_dir, reset=reset) as folder, ExitStack() as resources:
+    if for_tests:
+        mongo_port, nats_port = mongo_port or 0, nats_port or 0
+        if context.get_parameter_source("http_port") is not ParameterSource.COMMANDLINE:
+            http_port = 0
+    is_kept = not for_tests or context.get_parameter_source("data_dir") != ParameterSource.DEFAULT
+    with ExitStack() as resources:
+        if not is_kept:
+            data_dir = Path(resources.enter_context(TemporaryDirectory(prefix="mnc-")))
+        folder = resources.enter_context(open_data_folder(data_dir, reset=reset))
         mongod = start_upgraded(folder.mongod_dir, port=_port("mongo", mongo_port))
-        resources.callback(mongod.stop)
+        resources.callback(mongod.stop if is_kept else mongod.kill)
         nats_server = start_nats_server(folder.nats_dir, port=_port("nats", nats_port))
-        resources.callback(nats_server.stop)
+        resources.callback(nats_server.stop if is_kept else nats_server.kill)
         mongo_uri = mongod.database_uri(chosen.database)
         settings = chosen.load(mongo_uri, nats_server.url, _port("http", http_port))
-        if sys.stdout.isatty():
+        if sys.stdout.isatty() and not (as_json or for_tests):
             log = resources.enter_context(folder.log_path.open("a", encoding="utf-8"))
             configure_logging("info", "console", log)
         else:
             configure_logging("warning", "auto")
-        addresses = partial(addresses_of, settings, data_dir=folder.path, token=token, file=config)
-        trio.run(_up, settings, [mongod, nats_server], addresses, samples, create)
-    with suppress(OSError):  # sys.stderr would fail at its last flush if the terminal is gone
-        os.write(sys.stderr.fileno(), f"mnc: stopped; the data stays in {folder.path}\n".encode())
+        run = partial(
+            _up,
+            settings,
+            [mongod, nats_server],
+            partial(addresses_of, settings, data_dir=folder.path, token=token, file=config),
+            samples=samples,
+            create=None if for_tests and not create_collections else create,
+            mode="tests" if for_tests else "json" if as_json else "events",
+        )
+        trio.run(run)
+    if is_kept:
+        stopped = f"mnc: stopped; the data stays in {folder.path}\n"
+        with suppress(OSError):  # sys.stderr would fail at its last flush if the terminal is gone
+            os.write(sys.stderr.fileno(), stopped.encode())
 
 
 def _port(server: str, asked: int | None) -> int:
@@ -183,10 +218,15 @@ async def _up(
     settings: Settings,
     servers: Sequence[ServerProcess],
     addresses_at: Callable[[int], Addresses],
+    *,
     samples: Sequence[str],
-    create: Sequence[Namespace],
+    create: Sequence[Namespace] | None,
+    mode: Literal["events", "json", "tests"],
 ) -> None:
-    """Run the connector, the view and the sample changes until a signal, then drain the lanes."""
+    """Run the connector, the view and the sample changes until a signal, then drain the lanes.
+
+    If `create` is None, pre- and post-images are left to the application.
+    """
     shutdown = trio.Event()
     session = NatsSession(settings.nats_servers, name="mnc up")
     stream = settings.nats_stream_name
@@ -194,23 +234,37 @@ async def _up(
         session, stream=stream, subject_filters=all_events(stream), start=None
     )
 
-    async def serve(task_status: trio.TaskStatus[RunningService]) -> None:
-        await run_service(settings, shutdown=shutdown, task_status=task_status)
-        nursery.cancel_scope.cancel()
+    async def show(addresses: Addresses) -> None:
+        if mode == "events":
+            read = partial(next_events, follower, settings.subjects_of(stream).read)
+            await show_events(read, addresses, shutdown)
+            return
+        await connector.wait_ready()
+        output = Output(sys.stdout.fileno())
+        await output.write(f"{to_json(addresses.fields).decode()}\n")
+        if mode == "tests":
+            await answer_requests(connector, output)
+            nursery.cancel_scope.cancel()  # nobody is left to read what a drain would publish
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(shut_down_on_signals, shutdown, nursery.cancel_scope)
         nursery.start_soon(_watch_servers, servers)
-        await nursery.start(keep_images_enabled, settings, create)
+        if create is not None:
+            await nursery.start(keep_images_enabled, settings, create)
         await nursery.start(session.run)
         await session.wait_connected()
-        with suppress(NatsError):
-            await follower.open()  # BEFORE the connector starts, so that no event is missed
-        running: RunningService = await nursery.start(serve)
+        if mode == "events":
+            with suppress(NatsError):
+                await follower.open()  # BEFORE the connector starts, so that no event is missed
+        connector = Connector(settings, session, nursery)
+        await connector.start()
         if samples:
-            nursery.start_soon(_write_samples, running, settings, samples, shutdown)
-        read = partial(next_events, follower, settings.subjects_of(stream).read)
-        await show_events(read, addresses_at(running.http_port), shutdown)
+            nursery.start_soon(_write_samples, connector, samples, shutdown)
+        nursery.start_soon(show, addresses_at(connector.running.http_port))
+        await shutdown.wait()
+        if mode != "tests":
+            await connector.stop()
+        nursery.cancel_scope.cancel()
 
 
 async def _watch_servers(servers: Sequence[ServerProcess]) -> None:
@@ -223,13 +277,11 @@ async def _watch_servers(servers: Sequence[ServerProcess]) -> None:
 
 
 async def _write_samples(
-    running: RunningService, settings: Settings, samples: Sequence[str], shutdown: trio.Event
+    connector: Connector, samples: Sequence[str], shutdown: trio.Event
 ) -> None:
     """Change sample documents until `shutdown`. Starts when every collection is being captured."""
     async with move_on_when(shutdown.wait):
-        # Changes made before capture starts wouldn't be published. `readiness` returns the reasons
-        # why the connector isn't ready yet.
-        while running.readiness():  # noqa: ASYNC110 - this takes a second
-            await trio.sleep(_READY_INTERVAL_S)
+        await connector.wait_ready(timeout_s=math.inf)  # earlier changes wouldn't be published
         rng = random.Random(872)  # noqa: S311 - with this seed, every operation soon occurs
-        await write_demo(settings.mongo_uri.get_secret_value(), collections=samples, rng=rng)
+        uri = connector.settings.mongo_uri.get_secret_value()
+        await write_demo(uri, collections=samples, rng=rng)

@@ -57,6 +57,7 @@ class UpSettings:
             "MONGO_WATCH_COLLECTIONS": ",".join(f"{self.database}.{it}" for it in collections),
             "RAFT_CLUSTER_SIZE": "1",
             "HTTP_HOST": "127.0.0.1",
+            "CHECKPOINT_INTERVAL_S": "0",  # `mnc wait` reads the checkpoints
         }
         others = map(
             str.upper, sorted(Settings.model_fields.keys() - _OF_ENVIRONMENT - {"http_port"})

@@ -41,6 +41,8 @@ class Addresses(NamedTuple):
     by_name: Mapping[str, str]
     commands: Sequence[str]
     """Shell lines to copy: exports of the settings, and commands to explore the servers."""
+    fields: Mapping[str, object] = {}
+    """The output of `--json`."""
 
 
 def addresses_of(
@@ -55,8 +57,16 @@ def addresses_of(
         "HTTP": f"http://127.0.0.1:{http_port}/{token and f'#{token}'} in a browser",
         "data": str(data_dir),
     }
+    environ = {
+        "MONGO_URI": mongo_uri,
+        "MONGO_WATCH_COLLECTIONS": ",".join(settings.mongo_watch_collections),
+        "NATS_SERVER_URL": nats_url,
+        "HTTP_PORT": str(http_port),
+    }
     of_file = []
     if file is not None:
+        environ["MNC_CONFIG"] = str(file.absolute())
+        environ |= {"MONGO_DATABASE": settings.mongo_database, "RAFT_CLUSTER_SIZE": "1"}
         path, database = map(shlex.quote, (str(file.absolute()), settings.mongo_database))
         of_file = [f"export MNC_CONFIG={path} MONGO_DATABASE={database} RAFT_CLUSTER_SIZE=1"]
     commands = (
@@ -68,7 +78,14 @@ def addresses_of(
         'mongosh "$MONGO_URI"',
         f"nats --server {nats_url} stream view {settings.nats_stream_name}",
     )
-    return Addresses(by_name, commands)
+    fields = {
+        "mongo_uri": mongo_uri,
+        "nats_url": nats_url,
+        "http_url": f"http://127.0.0.1:{http_port}",
+        "stream": settings.nats_stream_name,
+        "env": environ,
+    }
+    return Addresses(by_name, commands, fields)
 
 
 _Read = Callable[[Notice], Awaitable[Sequence[ShownEvent]]]
@@ -168,7 +185,7 @@ def dashboard(
     order. `notice` is a message about the view itself, or empty. Times are in the time zone of
     `today`.
     """
-    rows, commands = addresses
+    rows, commands = addresses.by_name, addresses.commands
     room = max(height - len(rows) - len(commands) - _OTHER_LINES, _FEWEST_ROWS)
     shown = list(newest)[-room:]
     waiting = notice or ("" if shown else "waiting for the first event")
