@@ -507,6 +507,10 @@ def test_a_cluster_names_every_owner_and_ends_a_session_on_all_instances(
     _poll_until(tab, "mnc-2", within="#members")
     assert third.terminate() == 0
     _poll_until(tab, "mnc-2 stopped", within="#members")
+    _poll_until(tab, "when it was shut down", within="#troubles")
+    tab.sees("start it again", within="#troubles")
+    tab.misses("full disk")
+    tab.misses("not responding", within="#members")
 
 
 def test_two_connectors_on_one_host_have_separate_sessions(deploy, open_tab):
