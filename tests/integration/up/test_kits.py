@@ -7,6 +7,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+import mnc_client
 import pytest
 from mnc_client.pytest_plugin import start_mnc
 from pymongo import MongoClient
@@ -177,7 +178,10 @@ def test_an_interrupted_test_run_leaves_nothing_behind(project, number):
         "with start_mnc(): print(flush=True); time.sleep(600)"
     )
     command, pipe = [sys.executable, "-c", script], subprocess.PIPE
-    with subprocess.Popen(command, cwd=project, stdout=pipe, start_new_session=True) as run:
+    env = {**os.environ, "PYTHONPATH": str(Path(mnc_client.__file__).parents[1])}
+    with subprocess.Popen(
+        command, cwd=project, env=env, stdout=pipe, start_new_session=True
+    ) as run:
         run.stdout.readline()
         assert [*project.glob("temporary/mnc-*")]
         (os.killpg if number == signal.SIGINT else os.kill)(run.pid, number)
