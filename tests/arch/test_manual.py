@@ -178,7 +178,8 @@ def _commands(page):
     """Yield the name and the arguments of each `mnc` command in a page's shell blocks."""
     names = "|".join(main.list_commands(click.Context(main)))
     for block in re.findall(r"^ *```sh\n(.*?)^ *```$", page.read_text(), re.MULTILINE | re.DOTALL):
-        for name, words in re.findall(rf"\bmnc ({names})\b([^;&#|<>\n]*)", block):
+        command = rf"(?<!--namespace )\bmnc ({names})\b([^;&#|<>\n]*)"  # not `kubectl wait`
+        for name, words in re.findall(command, block):
             yield name, words.split()
 
 

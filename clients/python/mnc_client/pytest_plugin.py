@@ -1,6 +1,6 @@
 """The test kit: the pytest fixture `mnc` runs the connector on its own MongoDB and NATS.
 
-Enable it in the project's top-level `conftest.py`:
+Enable it in the project's top-level conftest.py:
 
     pytest_plugins = ["mnc_client.pytest_plugin"]
 

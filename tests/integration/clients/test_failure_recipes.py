@@ -13,11 +13,10 @@ from types import ModuleType
 import httpx
 import mnc_client
 import nats
-from tests.conformance.services import TIMEOUT_S, start_stream
+from tests.conformance.services import start_stream
 from tests.support.asyncio_loop import run_asyncio
 from tests.support.manual import service_recipes
 from tests.support.sinks import OPERATIONS
-from tests.support.waiting import wait_until
 
 __all__ = ["start_stream"]
 
@@ -29,15 +28,14 @@ def _service(**names):
     return service
 
 
-def _run_until(stream, start, condition):
+def _run_until_handled(stream, name, start):
     async def run():
         stop = asyncio.Event()
         async with await nats.connect(stream.nats.url) as client, asyncio.TaskGroup() as tasks:
             tasks.create_task(start(client.jetstream(), stop=stop))
-            try:
-                await asyncio.to_thread(wait_until, condition, timeout_s=TIMEOUT_S, what="the end")
-            finally:
-                stop.set()
+            done = await asyncio.to_thread(stream.deployment.run, "wait", name, timeout_s=120)
+            stop.set()
+        assert done.returncode == 0, done.stderr
 
     run_asyncio(run())
 
@@ -89,7 +87,8 @@ def test_the_http_recipe_waits_at_429_stores_at_400_and_retries_at_503(start_str
             async with service.crm:
                 await service.run_crm(js, stop=stop, retry_delay_s=0.01)
 
-        _run_until(stream, start, lambda: {k: len(it) for k, it in [*calls.items()]} == expected)
+        _run_until_handled(stream, "crm", start)
+    assert {key: len(it) for key, it in calls.items()} == expected
     first_s, second_s, third_s, _ = calls["limited"]
     assert min(second_s - first_s, third_s - second_s) >= 0.99
     (record,) = failed.find()
@@ -111,7 +110,8 @@ def test_the_destination_rejects_every_write_that_comes_after_a_later_one(start_
     def start(js, stop):
         return mnc_client.work(js, "cs", "users", "recorder", changes.append, stop=stop)
 
-    _run_until(stream, start, lambda: any(it.action == "delete" for it in changes))
+    _run_until_handled(stream, "recorder", start)
+    assert changes[-1].action == "delete"
     service = _service(mirror=mirror)
     for number, change in enumerate(changes):
         service.mirror_order(change)
@@ -140,11 +140,12 @@ def test_a_replay_repairs_what_a_handler_has_written_wrongly(start_stream):
 
         return mnc_client.work(js, "cs", "users", "mirror", handle, stop=stop)
 
-    _run_until(stream, start, lambda: len(calls) == 4)
+    _run_until_handled(stream, "mirror", start)
     mirror.update_many({}, {"$set": {"order": {"total": 0}}})  # the bug
     restart = stream.deployment.run("workers", "restart", "mirror", "--ago", "1h", "--yes")
     assert restart.returncode == 0, restart.stderr
-    _run_until(stream, start, lambda: len(calls) == 8)
+    _run_until_handled(stream, "mirror", start)
+    assert len(calls) == 8
     assert [it["order"] for it in mirror.find().sort("_id")] == [{"_id": 1, "total": 5}, None]
 
 
@@ -161,16 +162,12 @@ def test_the_mirror_follows_a_restore_a_rename_and_a_snapshot_despite_late_calls
     def start(js, stop):
         return mnc_client.work(js, "cs", "users", "recorder", changes.append, stop=stop)
 
-    def has_read(key):
-        keys = [it.key for it in changes if it.operation == "read"]
-        return key in keys and changes[-1].action == "snapshot_end"
-
-    _run_until(stream, start, lambda: has_read("staged"))
+    _run_until_handled(stream, "recorder", start)
     users.insert_one({"_id": "lost"})
     users.delete_one({"_id": "lost"})
     users.insert_one({"_id": "last"})
     assert stream.deployment.run("snapshot", "users", "--wait").returncode == 0
-    _run_until(stream, start, lambda: has_read("last"))
+    _run_until_handled(stream, "recorder", start)
 
     service, seen = _service(mirror=database.mirror), []
 

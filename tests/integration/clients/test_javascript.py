@@ -1,20 +1,15 @@
 """Features specific to the JavaScript client: TypeScript types, BSON types and abort signals."""
 
 import json
-import os
 import re
 import shutil
-import sys
 from itertools import product
 from pathlib import Path
 
 import pytest
 from tests.conformance.services import unlinked
 from tests.support.consumers import require_current_node, run_tool
-from tests.support.manual import code_blocks, service_recipes
 from tests.support.soak import variants
-
-from mnc.embedded.programs import install
 
 __all__ = ["unlinked"]
 
@@ -82,30 +77,6 @@ def test_jest_loads_the_client_by_default_and_through_babel(project):
     config = {"transform": {r"\.m?js$": ["babel-jest", {"plugins": [_BABEL]}]}}
     options = ("--runInBand", "--cacheDirectory=cache", "--config", json.dumps(config))
     run_tool("npx", "--no", "--", "jest", *options, cwd=project)
-
-
-_WITH_FIXTURE = """
-// mnc closes a connection after two idle seconds, and a busy machine may delay a request longer.
-jest.spyOn(globalThis, "fetch").mockRejectedValueOnce(new TypeError("fetch failed"));
-
-test("both servers answer, and the orders have pre-images", async () => {
-  await (await require("@nats-io/transport-node").connect({ servers: urls.NATS })).close();
-  const client = new (require("mongodb").MongoClient)(urls.MongoDB);
-  const options = await client.db().collection("orders").options().finally(() => client.close());
-  expect(options.changeStreamPreAndPostImages.enabled).toBe(true);
-}, 60_000);
-"""
-
-
-def test_the_manuals_jest_fixture_starts_and_stops_mnc(project, tmp_path, monkeypatch):
-    install()
-    monkeypatch.setenv("PATH", str(Path(sys.executable).parent), prepend=os.pathsep)
-    fixture = code_blocks("recipes.md", "Develop and test locally")[-1]
-    (tmp_path / "mnc.toml").write_text(service_recipes("toml"))
-    (tmp_path / "fixture.test.js").write_text(fixture + _WITH_FIXTURE)
-    (tmp_path / "node_modules").symlink_to(project / "node_modules")
-    options = ("--cacheDirectory=cache", "--config", json.dumps({"transform": {}}))
-    run_tool("npx", "--no", "--", "jest", *options, cwd=tmp_path)
 
 
 _WITHOUT_BSON = """

@@ -227,16 +227,9 @@ class _Shop:
 
     async def compare(self):
         expected = self._expected()
-
-        def is_settled():
-            states = (self._ask(f"CONSUMER.INFO.cs.{name}") for name in _WORKERS)
-            is_idle = all(it.get("num_pending") == it.get("num_ack_pending") == 0 for it in states)
-            return is_idle and self._effects() == expected
-
-        try:
-            await _until(is_settled, "the services")
-        finally:
-            assert self._effects() == expected
+        await self._run("wait")
+        assert self._effects() | {"cache": None} == expected | {"cache": None}
+        await _until(lambda: self._effects() == expected, "the cache, which is a follower")
 
     def _expected(self):
         orders, mails = _by_key(self.orders.find()), {}

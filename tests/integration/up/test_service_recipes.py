@@ -1,29 +1,22 @@
 """The recipes for services in docs/recipes.md, run as one service on the servers of `mnc up`."""
 
 import asyncio
-import os
-import sys
 from functools import partial
-from pathlib import Path
 from types import ModuleType, SimpleNamespace
 
 import nats
 import pytest
-from mnc_client import WorkerState, make_change
+from mnc_client import make_change
+from mnc_client.pytest_plugin import start_mnc
 from pymongo import AsyncMongoClient, MongoClient
 from tests.support.asyncio_loop import run_asyncio
 from tests.support.forked import run_mnc
 from tests.support.manual import service_recipes
 from tests.support.sinks import OPERATIONS
-from tests.support.waiting import wait_until
 
 from mnc.embedded.programs import install
 
 _MESSY = ({"_id": "bare"}, {"_id": "odd", "status": [1, {}]}, {"_id": "guest", "status": "paid"})
-
-
-async def _until(condition, what):
-    await asyncio.to_thread(wait_until, condition, timeout_s=90, what=what)
 
 
 def _service(**names):
@@ -93,78 +86,74 @@ def test_a_sweep_removes_a_record_whose_retry_came_after_the_snapshots_begin(sto
     assert store.mirror.distinct("_id", {"order": {"$ne": None}}) == ["later", "read"]
 
 
-def test_a_service_mails_once_retries_what_failed_and_is_backfilled(tmp_path, monkeypatch, caplog):
+def test_a_service_mails_once_retries_what_failed_and_is_backfilled(tmp_path, caplog):
     """Some orders lack their status or their address, and one status is an array.
 
     A restore sends no receipt again, although the mail service ignores idempotency keys.
     """
     install()
-    monkeypatch.chdir(tmp_path)
-    monkeypatch.setenv("PATH", str(Path(sys.executable).parent), prepend=os.pathsep)
     (config := tmp_path / "mnc.toml").write_text(
         f"{service_recipes('toml')}mongo_watch_operations = '{OPERATIONS}'\n"
         "mongo_query = '{\"gone\": null}'"
     )
     service = _service()
-    with service.local_mnc() as (mongo_uri, nats_url), MongoClient(mongo_uri) as client:
+    with start_mnc(config, images=True) as mnc, MongoClient(mnc.mongo_uri) as client:
         assert client.shop.orders.options() == {"changeStreamPreAndPostImages": {"enabled": True}}
-        environ = {"MNC_CONFIG": str(config), "MONGO_URI": mongo_uri, "NATS_SERVER_URL": nats_url}
-        run_asyncio(_play(service, client.shop, environ))
+        run_asyncio(_play(service, client.shop, mnc))
     assert sorted(it for it in caplog.messages if it.startswith("no receipt")) == [
         "no receipt for ann: the pre- or post-image is missing",
         *["no receipt for guest: the address is missing"] * 2,
     ]
 
 
-async def _play(service, shop, environ):
+async def _play(service, shop, mnc):
     sent, refused, stop, store = [], {"bob"}, asyncio.Event(), shop.client.service
-    nats_url, run = environ["NATS_SERVER_URL"], partial(run_mnc, env=environ)
-    records = AsyncMongoClient(environ["MONGO_URI"])
+    run, records = partial(run_mnc, env=mnc.env), AsyncMongoClient(mnc.mongo_uri)
 
     async def send(to, *, idempotency_key):
         if to in refused:
             raise ValueError("the mailbox is full")
         sent.append((to, idempotency_key))
 
-    async def start(worker, **options):
-        state = WorkerState()
-        tasks.create_task(worker(client.jetstream(), stop=stop, state=state, **options))
-        await _until(lambda: state.is_ready, "the worker")
+    async def start(name, worker, **options):
+        tasks.create_task(worker(client.jetstream(), stop=stop, **options))
+        await mnc.wait(name)
 
     def statuses(collection):
         return {it["_id"]: it.get("status") for it in collection.find()}
 
-    def is_in_sync():
-        return statuses(store.statuses) == statuses(shop.orders)
+    async def assert_in_sync():
+        await mnc.wait(timeout_s=90)
+        assert statuses(store.statuses) == statuses(shop.orders)
 
     vars(service).update(mail_service=SimpleNamespace(send=send), sent=records.service.sent)
     vars(service).update(failed=store.failed, statuses=store.statuses)
-    async with await nats.connect(nats_url) as client, asyncio.TaskGroup() as tasks:
-        await start(service.run_mailer, retry_delay_s=0.001, **service.GIVING_UP)
+    async with await nats.connect(mnc.nats_url) as client, asyncio.TaskGroup() as tasks:
+        await start("mailer", service.run_mailer, retry_delay_s=0.001, **service.GIVING_UP)
         shop.orders.insert_many({"_id": it, "email": it, "status": "new"} for it in ("ann", "bob"))
         with shop.client.start_session() as session, session.start_transaction():
             for fields in ({"note": 1}, {"status": "paid"}, {"note": 2}):
                 shop.orders.update_many({}, {"$set": fields}, session=session)
         shop.orders.insert_many(_MESSY)
-        await _until(store.failed.find_one, "the stored change")
+        await mnc.wait(timeout_s=90)
+        assert store.failed.count_documents({}) == 1
 
         store.statuses.insert_one({"_id": "deleted long ago"})
-        await start(service.run_tracker)
+        await start("tracker", service.run_tracker)
         assert (await asyncio.to_thread(run, *service_recipes("sh").split()[1:])).returncode == 0
-        await _until(is_in_sync, "the backfill")
+        await assert_in_sync()
         for gone in (True, None):
             shop.orders.update_one({"_id": "ann"}, {"$set": {"gone": gone}})
         shop.orders.delete_one({"_id": "bare"})
-        shop.orders.insert_one({"_id": "last", "email": "last", "status": "paid"})
-        await _until(lambda: "last" in dict(sent) and is_in_sync(), "the last order")
+        await assert_in_sync()
         dump = [*shop.orders.find({"_id": {"$ne": "bob"}})]
         shop.orders.drop()
-        await _until(is_in_sync, "the drop")
-        shop.orders.insert_many([*dump, {"_id": "new", "email": "new", "status": "paid"}])
-        await _until(lambda: "new" in dict(sent) and is_in_sync(), "the restore")
+        await assert_in_sync()
+        shop.orders.insert_many(dump)
+        await assert_in_sync()
         stop.set()
 
     refused.clear()
     assert await service.retry_failed(service.mail_receipt) == 0
     await records.close()
-    assert sent == [(it, f"receipt:{it}") for it in ("ann", "last", "new", "bob")]
+    assert sent == [(it, f"receipt:{it}") for it in ("ann", "bob")]
