@@ -1,7 +1,9 @@
 """The key-value bucket driver on real servers, fed with events that the tests publish."""
 
 import shutil
+from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 
 import pytest
 import trio
@@ -9,6 +11,7 @@ from tests.contract.conftest import OLD
 from tests.fakes.values import token
 from tests.support.jetstream import ask_jetstream, change_stream, read_messages
 from tests.support.nats_reader import request
+from tests.support.waiting import wait_until
 
 from mnc.errors import NatsRefusedError, NatsUnavailableError, StreamFullError
 from mnc.nats.buckets.kv_bucket import KvBucket
@@ -353,19 +356,50 @@ async def test_a_purge_planned_before_a_bucket_was_recreated_removes_no_keys(
 
 
 @_ON_ALL
-async def test_a_recreated_bucket_is_reconciled_and_continues_after_its_old_sequence_numbers(
+async def test_a_recreated_bucket_is_reconciled_and_skips_no_sequence_numbers(
     version, start_own_nats, nursery
 ):
-    """Its events may have expired, and its watchers resume where they were."""
+    """Its events may have expired, and a mirror would visit each skipped number."""
     it = await _begin(server := start_own_nats(version=version), nursery)
     await it.publish("insert", "ada", "bob")
     await it.bucket.ensure(_FORM)
     await it.wait_copied(2)
-    before = await _ask(server, "STREAM.INFO.KV_users")
     await _ask(server, "STREAM.DELETE.KV_users")
     await KvBucket(it.session, _WANTED).ensure(_FORM)  # as another instance would
+    await it.wait_copied(2)
     assert await it.bucket.ensure(_FORM)
     assert not await it.bucket.ensure(_FORM)
-    await it.wait_copied(2)
-    after = await _ask(server, "STREAM.INFO.KV_users")
-    assert before["state"]["last_seq"] < after["state"]["first_seq"] < 2**53
+    assert (await _ask(server, "STREAM.INFO.KV_users"))["state"]["first_seq"] == 1
+
+
+@_ON_ALL
+@pytest.mark.parametrize("later", [(), ("cy",)])
+async def test_a_purge_is_noticed_and_leaves_no_value_in_the_files_but_a_compaction_is_not(
+    version, later, start_own_nats, nursery
+):
+    it = await _begin(server := start_own_nats(version=version), nursery)
+    await it.publish("snapshotBegin", "all")
+    await it.publish("read", "ada", "bob", payload=b"the secret")
+    await it.publish("snapshotEnd", "all")
+    await it.publish("update", "ada")
+    await it.bucket.ensure(_FORM)
+    await it.wait_copied(5)
+    await it.bucket.ensure(_FORM)
+    for key in ("=begin", "=end"):
+        await _ask(server, "STREAM.PURGE.KV_users", filter=f"$KV.users.{key}")
+    assert not await it.bucket.ensure(_FORM)
+    assert not await it.bucket.is_purged(4)
+
+    def has_secret():
+        (folder,) = server.data_dir.glob("jetstream/*/streams/KV_users")
+        with suppress(FileNotFoundError):  # the server is still deleting
+            return any(b"the secret" in it.read_bytes() for it in folder.rglob("*") if it.is_file())
+        return True
+
+    await trio.to_thread.run_sync(partial(wait_until, has_secret, what="the value on disk"))
+    await _ask(server, "STREAM.PURGE.KV_users")
+    await it.publish("insert", *later)
+    await it.wait_for(dict.fromkeys(later, ""))
+    assert await it.bucket.ensure(_FORM)
+    assert await it.bucket.is_purged(4)
+    await trio.to_thread.run_sync(partial(wait_until, lambda: not has_secret(), what="the erasure"))

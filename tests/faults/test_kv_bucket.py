@@ -42,7 +42,7 @@ def read_bucket(url, name):
     keys = [it.removeprefix(f"$KV.{name}.") for it in info.get("state", {}).get("subjects") or ()]
 
     async def read():
-        client = await nats.connect(url)
+        client = await nats.connect(url.split(","))
         try:
             jetstream = client.jetstream()
             bucket, found = await jetstream.key_value(name), {}

@@ -273,9 +273,6 @@ def _new_config(
         "num_replicas": events.config.num_replicas,
         "allow_direct": True,
         "deny_delete": True,
-        # The watchers of a deleted bucket resume at their old sequence numbers. Microseconds are
-        # higher than those, and still exact in JavaScript.
-        "first_seq": int(events.broker_time_s * 1e6),
     }
     return StreamConfig.of(fields)
 
