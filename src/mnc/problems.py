@@ -273,7 +273,8 @@ class Kind(Enum):
     CHANGES_UNCERTAIN = _Definition(
         "warning",
         "changes may have been skipped, because checkpoints were missing, the stream or the globs "
-        "were changed, or MONGO_URI named a shard",
+        "were changed, MONGO_URI named a shard, or a collection was renamed to a name whose "
+        "settings may publish more",
         "run `mnc snapshot` for the affected collections, or `mnc dismiss` to accept the loss; a "
         "loss that names no collection ends only with `mnc dismiss --discovery`",
         _LOSSES,
@@ -430,6 +431,14 @@ class Kind(Enum):
         "if it was renamed, watch the new name and run `mnc snapshot` for it; "
         "otherwise mnc watches it from its first document on",
         "troubleshooting.md#the-instance-is-ready-but-no-events-arrive",
+    )
+    IMAGES_DISABLED = _Definition(
+        "critical",
+        "a collection doesn't record the pre- and post-images that the settings require, so its "
+        "next update or delete can stop it",
+        "enable them at once with the `collMod` command in the message, and make the application "
+        "create its collections with them",
+        "problems.md#missing-pre--and-post-images",
     )
     FILTER_INEFFECTIVE = _Definition(
         "warning",

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from mnc.check.finding import Check, Finding
-from mnc.config import SuspiciousEntry
+from mnc.config import Settings, SuspiciousEntry
 from mnc.config.change_streams import ChangeStreamNeeds
 from mnc.errors import Reason, SourceError, SourceLimitError
 from mnc.formatting import (
@@ -19,8 +19,8 @@ from mnc.formatting import (
     format_names,
     format_version,
 )
-from mnc.model import ClusterTime
-from mnc.mongo.filters.images import missing_images
+from mnc.model import ClusterTime, Namespace
+from mnc.mongo.filters.images import NOT_PERMITTED, effect_of_missing_images, how_to_enable
 from mnc.problems import Kind, kind_of
 
 _TESTED_VERSION = (6, 0)
@@ -320,22 +320,35 @@ def collections(
 
 
 def images(
-    wanting: Sequence[str], lacking: Sequence[str] | None, misled: Sequence[str] = ()
-) -> Finding:
-    """Warn if pre- and post-images are disabled for collections whose settings need them.
+    settings: Settings, wanting: Sequence[Namespace], enabled: Mapping[Namespace, bool] | None
+) -> Iterator[Finding]:
+    """Report the collections that need pre- and post-images, and don't have them or don't exist.
 
-    `wanting` are the collections that need them, and `lacking` is the subset that has them
-    disabled. `misled` are their `misled_settings`.
+    `enabled` has those of `wanting` that exist, and is None if the user may not list them.
     """
     check = Check("MongoDB", "images")
-    if lacking is None:
-        return check.unknown(
-            "this user lacks the privilege to see if pre- and post-images are enabled"
+    if enabled is None:
+        yield check.unknown(NOT_PERMITTED.message, NOT_PERMITTED.remedy)
+        return
+
+    def names(namespaces: Sequence[Namespace]) -> str:
+        return format_names(sorted(map(settings.key_of, namespaces)))
+
+    lacking = dict[tuple[Kind | None, str], list[Namespace]]()
+    for it in wanting:
+        if enabled.get(it) is False:
+            lacking.setdefault(effect_of_missing_images(settings.for_collection(it)), []).append(it)
+    for (kind, message), alike in lacking.items():
+        report = check.problem if kind is Kind.IMAGES_DISABLED else check.warning
+        yield report(f"{names(alike)}: {message}", how_to_enable(alike), kind)
+    if absent := [it for it in wanting if it not in enabled]:
+        yield check.warning(
+            f"{names(absent)}: the settings need pre- and post-images, which a collection lacks if "
+            "its first write creates it",
+            f"before that write, {how_to_enable(absent, exist=False)}",
         )
-    if lacking:
-        why = missing_images(lacking, misled)
-        return check.warning(why.message, why.remedy, Kind.FILTER_INEFFECTIVE if misled else None)
-    return check.ok(f"pre- and post-images are enabled for {format_names(wanting)}")
+    if ready := [it for it in wanting if enabled.get(it)]:
+        yield check.ok(f"pre- and post-images are enabled for {names(ready)}")
 
 
 def image_retention(retention_s: float) -> Finding:

@@ -7,6 +7,7 @@ from typing import Final
 from mnc.check.finding import Check, Finding
 from mnc.config import Settings, find_setting_warnings, settings_in_force
 from mnc.config.idle_settings import idle_settings
+from mnc.config.leaks import Leaks
 from mnc.encode.compiled import missing_encoder
 from mnc.formatting import format_bytes, format_databases, format_names
 
@@ -33,6 +34,8 @@ def settings_findings(settings: Settings) -> Iterator[Finding]:
         yield Check("settings", "encoder").warning(slow.message, slow.remedy)
     for warning in find_setting_warnings(os.environ, settings):
         yield Check("settings", warning.kind).warning(warning.problem, warning.remedy)
+    for reason in Leaks(settings).readings():
+        yield Check("settings", "hidden fields").warning(reason.message, reason.remedy)
     for reason in idle_settings(settings):
         yield Check("settings", "no effect").warning(reason.message, reason.remedy)
 

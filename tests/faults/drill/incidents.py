@@ -240,6 +240,13 @@ def delete_without_the_pre_image_for_its_header(scene):
     assert scene.run("dismiss", "users").stdout == "users: dismissed image_missing\n"
 
 
+@incident("images_disabled", 'collMod: "users"', check_fails=True)
+def collection_without_its_required_images(scene):
+    scene.deploy(MONGO_FULL_DOCUMENT="required").start()
+    yield
+    scene.db.command("collMod", "users", changeStreamPreAndPostImages={"enabled": True})
+
+
 @incident("dead_letters", "mnc dead-letters")
 def dead_letter(scene):
     scene.deploy(NATS_OVERSIZE="deadletter").start()

@@ -1,6 +1,7 @@
 """`mnc check` reports the state of the servers, suggests fixes, and changes nothing."""
 
 import json
+import re
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -8,6 +9,7 @@ from pymongo import MongoClient
 from tests.injection.faults import Heal, Hold, Trap
 from tests.injection.proxy import mongo_uri, nats_url, threaded
 from tests.integration.checking import create_stream, run_check
+from tests.support.forked import run_mnc
 from tests.support.guarded import DATABASE, guarded_mongod
 from tests.support.jetstream import ask_jetstream
 from tests.support.login_server import login_server, token_login
@@ -145,17 +147,23 @@ def test_hitting_the_atlas_limit_on_change_streams_is_only_a_warning(settings, m
     assert "an M0 allows 5" in checked.text("MongoDB", "change stream")
 
 
-def test_check_warns_if_required_pre_and_post_images_are_not_enabled(settings):
-    """Otherwise, a collection would stop at its first update, or publish less than expected."""
-    settings |= {"MONGO_FULL_DOCUMENT": "required"}
+def test_check_fails_until_its_commands_have_enabled_the_required_images(settings):
+    settings |= {"MONGO_WATCH_COLLECTIONS": "users,refunds", "MONGO_FULL_DOCUMENT": "required"}
     with MongoClient(settings["MONGO_URI"]) as client:
-        database = client.get_default_database()
-        database.create_collection("users")
-        checked = run_check(settings, "--json")
-        assert checked.level("MongoDB", "images") == "warning"
-        assert 'collMod: "users"' in checked.text("MongoDB", "images")
-        database.command("collMod", "users", changeStreamPreAndPostImages={"enabled": True})
+        client.get_database().users.insert_one({})
+        checked = run_mnc("check", env=settings)
+        assert checked.returncode == 1
+        pattern = r'DB\("(.*?)"\).runCommand\({(\w+): "(\w+)", (\w+): {enabled: true}}\)'
+        commands = re.findall(pattern, checked.stdout)
+        assert [it[1:3] for it in commands] == [("collMod", "users"), ("create", "refunds")]
+        for database, command, name, option in commands:
+            client[database].command(command, name, **{option: {"enabled": True}})
     assert run_check(settings, "--json").level("MongoDB", "images") == "ok"
+
+
+def test_check_says_that_a_hidden_path_has_a_second_reading(settings):
+    checked = run_check(settings | {"MONGO_EXCLUDE_FIELDS": "users.address"}, "--json")
+    assert "write users.address.$" in checked.text("settings", "hidden fields")
 
 
 def test_check_shows_when_images_expire_if_the_user_may_read_that(nats_server, database, tmp_path):

@@ -3,6 +3,7 @@
 import json
 
 import pytest
+from tests.support.soak import variants
 from tests.support.waiting import wait_until
 
 
@@ -51,3 +52,34 @@ def test_a_delete_that_misses_its_tenant_is_reported_until_it_is_dismissed(deplo
     users.delete_one({"_id": 3})
     wait_for_events(published + 1)
     assert dismissed() == ["image_missing"]
+
+
+@pytest.mark.parametrize("watched", ["users,refunds", *variants("*")])
+def test_a_collection_without_its_required_images_is_critical_before_any_update(deploy, watched):
+    """After the first update, only `mnc forget` would help, which loses changes."""
+    deployment = deploy(
+        collections=(), MONGO_WATCH_COLLECTIONS=watched, MONGO_FULL_DOCUMENT="required"
+    )
+    db, images = deployment.db, {"changeStreamPreAndPostImages": {"enabled": True}}
+    db.create_collection("users", **images)
+    connector = deployment.start_ready()
+
+    def reported():
+        return {
+            it["collection"].partition(".")[2]: trouble
+            for it in connector.collections()
+            for trouble in it.get("troubles", ())
+            if trouble["severity"] == "critical"
+        }
+
+    db.create_collection("refunds")
+    wait_until(lambda: [*reported()] == ["refunds"], what="the problem")
+    assert reported()["refunds"]["code"] == "images_disabled"
+    assert f'DB("{db.name}").runCommand({{collMod: "refunds", ' in reported()["refunds"]["remedy"]
+    assert connector.get("/readyz").status_code == 200
+    assert not db.refunds.options()
+    db.command("collMod", "refunds", **images)
+    db.users.drop()
+    wait_until(lambda: not reported(), what="the end of the problem")
+    db.create_collection("users")
+    wait_until(lambda: [*reported()] == ["users"], what="the problem of a recreated collection")

@@ -15,19 +15,13 @@ from contextlib import suppress
 from functools import cache
 from typing import Final, NamedTuple
 
-from pymongo.errors import OperationFailure
-
 from mnc.config import CollectionSettings
 from mnc.encode.document_id import Digest, decode_document_id
-from mnc.errors import Reason
 from mnc.model import Namespace, QueryEvidence
 from mnc.mongo.connection.client import MongoConnection
-from mnc.mongo.connection.failures import DENIED
 from mnc.mongo.filters.census import CENSUS_DOCUMENTS, Census, take_census
 from mnc.mongo.filters.drift import MIN_DOCUMENTS, Drift, NamedField, named_fields
-from mnc.mongo.filters.images import misled_settings, missing_images, wants_images
 from mnc.mongo.filters.misses import examined_filters, find_misses, proven_filters
-from mnc.mongo.filters.probes import without_images
 from mnc.mongo.filters.record import (
     FILTERS,
     FieldKey,
@@ -51,19 +45,9 @@ class Seen(NamedTuple):
     """The ids of the latest published inserts, as subject tokens."""
 
 
-class Probed(NamedTuple):
-    """The result of a probe, apart from the reports about fields."""
-
-    mistakes: Sequence[Reason] = ()
-    hints: Sequence[Reason] = ()
-    """What may be intended, and so must raise no alert."""
-    has_news: bool = False
-    """Whether the documents have shown something that earlier probes didn't see."""
-
-
 def needs_probes(own: CollectionSettings) -> bool:
     """Return whether these settings assume anything about a collection."""
-    return bool(named_fields(own)) or wants_images(own)
+    return bool(named_fields(own))
 
 
 def can_use_inserts(own: CollectionSettings) -> bool:
@@ -97,7 +81,6 @@ class CollectionProbe:
             for it in record.reports
             if it.basis == "sample" and it.fingerprint == fingerprint(own, it.setting)
         ]
-        self._asks_for_images = wants_images(own)
         self._layout: Layout | None = None
         self._layout_at = -math.inf
 
@@ -122,28 +105,14 @@ class CollectionProbe:
         """Whether `Seen.inserted_ids` may be needed to find the newest documents."""
         return self._layout != "plain" and can_use_inserts(self._own)
 
-    def run(self, seen: Seen, now: float) -> Probed:
-        """Probe the collection, and update `record`. Blocking. Raises PyMongoError."""
+    def run(self, seen: Seen, now: float) -> bool:
+        """Probe the collection, and update `record`. Blocking. Raises PyMongoError.
+
+        Returns whether the documents have shown something that earlier probes didn't see.
+        """
         self._proven |= proven_filters(self._own, seen.evidence, seen.published)
         self._drift.note_published(seen.published, now)
-        mistakes, hints = list[Reason](), list[Reason]()
-        if self._lacks_images():
-            if misled := misled_settings(self._own):
-                mistakes.append(missing_images((), misled))
-            else:
-                hints.append(missing_images([str(self._namespace)]))
-        return Probed(mistakes, hints, bool(self._fields) and self._examine_fields(seen, now))
-
-    def _lacks_images(self) -> bool:
-        try:
-            return self._asks_for_images and bool(
-                without_images(self._connection, [self._namespace])
-            )
-        except OperationFailure as error:
-            if error.code not in DENIED:
-                raise
-            self._asks_for_images = False  # the privilege is optional, and MongoDB logs each denial
-            return False
+        return self._examine_fields(seen, now)
 
     def _examine_fields(self, seen: Seen, now: float) -> bool:
         """Look for drift and for misses; return whether the documents show something new."""

@@ -1,12 +1,25 @@
-"""Decide what it means if a collection lacks the pre- and post-images of its settings. Pure."""
+"""Decide what it means if a collection lacks the pre- and post-images of its settings. Pure.
+
+`mnc serve` never enables images itself. `collMod` would block the application's writes while a
+transaction is open, and still come too late for a new collection's first updates.
+"""
 
 import json
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
+from typing import Final
 
 from mnc.config import CollectionSettings
 from mnc.config.filter_mistakes import readers_of_pre_images
 from mnc.errors import Reason
-from mnc.formatting import format_names
+from mnc.model import Namespace
+from mnc.problems import Kind
+
+_ENABLED: Final = "changeStreamPreAndPostImages: {enabled: true}"
+
+NOT_PERMITTED: Final = Reason(
+    "this user lacks the privilege to see if pre- and post-images are enabled",
+    "grant it the action listCollections on each watched database",
+)
 
 
 def wants_images(own: CollectionSettings) -> bool:
@@ -15,10 +28,21 @@ def wants_images(own: CollectionSettings) -> bool:
     return not choices.isdisjoint({"whenAvailable", "required"})
 
 
-def misled_settings(own: CollectionSettings) -> Sequence[str]:
+def effect_of_missing_images(own: CollectionSettings) -> tuple[Kind | None, str]:
+    """Return the kind of problem and its message. The kind is None if that may be intended."""
+    text = "pre- and post-images are disabled, but the settings need them"
+    is_required = "required" in {own.mongo_full_document, own.mongo_full_document_before_change}
+    if is_required and not own.operations.isdisjoint({"update", "replace", "delete"}):
+        return Kind.IMAGES_DISABLED, f"{text}: the first change that lacks one stops the collection"
+    if misled := " and ".join(_misled_settings(own)):
+        return Kind.FILTER_INEFFECTIVE, f"{text}: deletes or updates lack the fields for {misled}"
+    return None, text
+
+
+def _misled_settings(own: CollectionSettings) -> Sequence[str]:
     """Return the settings that silently route or filter events wrongly if the images are missing.
 
-    With `required`, the collection stops instead. MONGO_QUERY merely publishes more deletes.
+    MONGO_QUERY merely publishes more deletes.
     """
     found = set[str]()
     if own.mongo_full_document_before_change == "whenAvailable":
@@ -29,13 +53,9 @@ def misled_settings(own: CollectionSettings) -> Sequence[str]:
     return sorted(found - {"MONGO_QUERY", "NATS_PAYLOAD"})
 
 
-def missing_images(keys: Sequence[str], misled: Sequence[str] = ()) -> Reason:
-    """Return the text for the collections with these keys; without keys, for any collection."""
-    names = f"{format_names(keys)}: " if keys else ""
-    collection = json.dumps(keys[0].split(".", 1)[-1] if keys else "NAME", ensure_ascii=False)
-    effect = f": deletes or updates lack the fields for {' and '.join(misled)}" if misled else ""
-    return Reason(
-        f"{names}pre- and post-images are disabled, but the settings need them{effect}",
-        f"run this for each collection, in its database: db.runCommand({{collMod: {collection}, "
-        "changeStreamPreAndPostImages: {enabled: true}})",
-    )
+def how_to_enable(namespaces: Collection[Namespace], *, exist: bool = True) -> str:
+    """Return a remedy with the command for the first of some collections."""
+    database, name = (json.dumps(it, ensure_ascii=False) for it in min(namespaces))
+    command = "collMod" if exist else "create"
+    others = ", and the same for each of the others" if len(namespaces) > 1 else ""
+    return f"run db.getSiblingDB({database}).runCommand({{{command}: {name}, {_ENABLED}}}){others}"

@@ -11,17 +11,17 @@ from tests.fakes.faults import Script
 from tests.fakes.virtual_time import virtual_time
 from tests.stage.single_instance import watching
 
-from mnc.errors import Reason, SourceUnavailableError
+from mnc.errors import SourceUnavailableError
 from mnc.lifecycle import Lifecycles
 from mnc.model import Namespace, QueryEvidence
 from mnc.mongo.checkpoints.own_documents import ANNOUNCEMENT, STORE_KEY, document_key
 from mnc.mongo.filters import collection_probe
 from mnc.mongo.filters.census import Census
-from mnc.mongo.filters.collection_probe import Probed
 from mnc.mongo.filters.misses import Miss
+from mnc.mongo.filters.record import Report
 from mnc.service.health.field_watch import FieldWatch
 
-_MISFIT = Probed([Reason("the query doesn't fit")])
+_FITS, _MISFIT = (), (Report("MONGO_QUERY", ("a",), "nothing matches", "sample", ""),)
 
 
 class _Instance:
@@ -49,7 +49,10 @@ class _Instance:
         await trio.sleep(self.probe_s)
         if isinstance(answer := self.answers[name], Exception):
             raise answer
-        return answer or probe(seen, now)
+        if answer is None:
+            return probe(seen, now)
+        probe.__self__._misfits = answer
+        return False
 
 
 @asynccontextmanager
@@ -65,17 +68,17 @@ async def _watching(checkpoints=None, **answers):
 @virtual_time
 async def test_a_collection_that_fitted_is_probed_again_even_if_another_one_fails():
     slow = SourceUnavailableError("no answer")
-    async with _watching(slow=slow, orders=Probed(), users=_MISFIT) as instance:
+    async with _watching(slow=slow, orders=_FITS, users=_MISFIT) as instance:
         await trio.sleep(3600)
         assert instance.reported() == ["users"]
-        instance.answers |= {"users": Probed(), "orders": _MISFIT}
+        instance.answers |= {"users": _FITS, "orders": _MISFIT}
         await trio.sleep(20)
         assert instance.reported() == ["orders"]
 
 
 @virtual_time
 async def test_many_collections_take_a_fifth_of_the_time_and_each_gets_its_turn():
-    async with _watching(**{f"c{it}": Probed() for it in range(300)}) as instance:
+    async with _watching(**{f"c{it}": _FITS for it in range(300)}) as instance:
         await trio.sleep(1499)
         assert [*instance.probes.values()] == [1] * 300
         instance.probe_s = 0
@@ -85,7 +88,7 @@ async def test_many_collections_take_a_fifth_of_the_time_and_each_gets_its_turn(
 
 @virtual_time
 async def test_a_new_or_swapped_collection_does_not_wait_for_its_turn():
-    async with _watching(**{f"c{it}": Probed() for it in range(300)}) as instance:
+    async with _watching(**{f"c{it}": _FITS for it in range(300)}) as instance:
         await trio.sleep(1500)
         instance.answers |= {"new": _MISFIT, "c150": _MISFIT}
         instance.lane("new")

@@ -19,11 +19,10 @@ from mnc import errors
 from mnc.errors import MncError, ShardKeyExposedError
 from mnc.lifecycle import Capturing, Lifecycle, Stopped
 from mnc.model import ClusterTime
-from mnc.mongo.filters.images import missing_images
 from mnc.mongo.filters.misses import Miss
 from mnc.mongo.filters.record import Report
 from mnc.position.foreign import check_database
-from mnc.problems import Kind, kind_of
+from mnc.problems import Kind, Problem, kind_of
 from mnc.service.health.collection_statuses import attach
 from mnc.service.health.dead_letter_watch import DeadLetterWatch
 from mnc.service.health.loss_watch import LossWatch
@@ -100,6 +99,10 @@ async def _lagging():
         return [*instance.service.probes.problems]
 
 
+def _lack_images(lane):
+    lane.lacks_images(Problem(Kind.IMAGES_DISABLED, collection=lane.namespace))
+
+
 _ERRORS = [
     ShardKeyExposedError(["email"]),
     errors.SourceUnavailableError("no primary"),
@@ -115,7 +118,6 @@ _MISS = Miss("MONGO_QUERY", "nothing of {}", "they lack the field", ("stauts",))
 _MISFITS = [
     _MISS.report(_SETTINGS).reason(),
     Report("MONGO_EXCLUDE_FIELDS", ("ssn",), "ssn has vanished", "newest", "").reason(),
-    missing_images((), ["NATS_SUBJECT"]),
 ]
 _LOSSES = [
     Kind.CHANGES_SKIPPED,
@@ -136,6 +138,7 @@ _CASES = [
         _of_lanes(lambda lane: (lane.current(), lane.snapshot_stalled(_STALL))),
     ),
     (Kind.CHECKPOINT_FAILING, _of_lanes(lambda lane: lane.checkpoint_failed(_STALL))),
+    (Kind.IMAGES_DISABLED, _of_lanes(_lack_images)),
     (Kind.COLLECTION_MISSING, _of_lanes(_find_missing)),
     *(
         (Kind.FILTER_INEFFECTIVE, _of_lanes(lambda lane, why=why: lane.probed([why])))
