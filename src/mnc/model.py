@@ -294,6 +294,8 @@ class EncodedEvent(Struct, frozen=True):
     lacks_image: bool = False
     """Whether the subject or the headers lack their fields, because the event came without the
     pre- or post-image that has them."""
+    renamed_from: Namespace | None = None
+    """The previous name, in a rename that begins a snapshot."""
 
     @property
     def size_bytes(self) -> int:

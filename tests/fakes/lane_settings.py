@@ -68,6 +68,9 @@ class FakeLaneSettings:
     def filters(self, _namespace):
         return {}
 
+    def is_watched(self, _namespace):
+        return True
+
     def searched_in(self, namespace):
         """Return None, as for a collection that is named in the settings and not discovered."""
 

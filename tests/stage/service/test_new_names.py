@@ -1,11 +1,13 @@
 """A rename onto a name that nobody has a copy of is a first watch, and obeys MONGO_SNAPSHOT."""
 
+from itertools import pairwise
+
 import pytest
 import trio
 from tests.fakes.values import ns
 from tests.fakes.virtual_time import virtual_time
 from tests.stage.process import World
-from tests.stage.service.health.running import running
+from tests.stage.service.health.running import codes, running
 
 _SNAPSHOT = ["snapshotBegin", "read", "read", "read", "snapshotEnd"]
 
@@ -95,3 +97,116 @@ async def test_a_listed_name_or_the_setting_gives_a_new_name_its_snapshot(watche
         await _out(world)
     async with running(world, watched, **settings):
         assert await _out(world) == ["rename", *_SNAPSHOT]
+
+
+# --- renames from a watched name -----------------------------------------------------------------
+
+
+def _published(world, name):
+    return [event.operation for event in world.stream.events if f".{name}." in event.subject]
+
+
+async def _pass(world, seconds):
+    for _ in range(seconds):
+        world.source.tick(seconds=1)
+        await trio.sleep(1)
+
+
+@pytest.mark.parametrize("names", [["purchases"], ["tmp_orders", "purchases"]])
+@pytest.mark.parametrize("when", ["later", "at once", "down", "down from the first insert"])
+@virtual_time
+async def test_a_published_collection_that_is_renamed_gets_a_snapshot(when, names):
+    world = World()
+
+    def rename():
+        for previous, name in pairwise(["orders", *names]):
+            world.source.rename(previous, name)
+
+    async with running(world, "*"):
+        if when != "down from the first insert":
+            world.source.insert("orders", 3)
+        await _pass(world, 0 if when == "at once" else 5)
+        if not when.startswith("down"):
+            rename()
+            await _pass(world, 10)
+    if when == "down from the first insert":
+        world.source.insert("orders", 3)
+    if when.startswith("down"):
+        rename()
+    async with running(world, "*") as instance:
+        await _pass(world, 10)
+        assert codes(instance) == []
+    assert _published(world, "purchases") == ["rename", *_SNAPSHOT]
+
+
+@virtual_time
+async def test_that_snapshot_follows_even_after_the_previous_name_was_released():
+    world = World()
+    requests = world.checkpoints.requests()
+    async with running(world, "*"):
+        await _out(world)
+        await requests.pause(ns("backup"))
+        world.source.insert("orders", 3)
+        await _pass(world, 10)
+        world.source.rename("orders", "backup")
+        await _pass(world, 90)
+        assert await world.store.load(ns("orders")) is None
+        await requests.resume(ns("backup"))
+        await _pass(world, 10)
+    assert _published(world, "backup") == ["rename", "rename", *_SNAPSHOT]
+
+
+@pytest.mark.parametrize("previous", ["excluded", "backup", "untouched"])
+@virtual_time
+async def test_a_rename_from_a_name_that_was_never_published_publishes_nothing(previous):
+    world = World()
+    world.source.insert("untouched", 3)
+    async with running(world, "*", "!excluded") as instance:
+        world.source.insert("excluded", 3)
+        await _out(world)
+        world.source.rename(previous, "archive")
+        await _pass(world, 10)
+        assert codes(instance) == []
+    assert _published(world, "archive") == ["rename"]
+
+
+@virtual_time
+async def test_two_new_names_that_are_swapped_do_not_wait_for_each_other():
+    world = World()
+    world.source.insert("a", 3)
+    world.source.insert("b", 3)
+    async with running(world, "*") as instance:
+        for previous, name in pairwise("acba"):
+            world.source.rename(previous, name)
+        await _pass(world, 10)
+        assert codes(instance) == []
+    assert [event.operation for event in world.stream.events] == ["rename"] * 6
+
+
+@virtual_time
+async def test_a_rename_from_a_paused_new_name_is_reported_until_that_name_is_resumed():
+    world = World()
+    world.source.insert("orders", 3)
+    async with running(world, "*") as instance:
+        await world.checkpoints.requests().pause(ns("orders"))
+        await _pass(world, 10)
+        world.source.write("orders", operation="update")
+        world.source.rename("orders", "purchases")
+        await _pass(world, 60)
+        assert "was renamed from" in " ".join(instance.service.probes.readiness())
+        await world.checkpoints.requests().resume(ns("orders"))
+        await _pass(world, 60)
+    assert _published(world, "purchases") == ["rename", *_SNAPSHOT]
+
+
+@virtual_time
+async def test_a_rename_that_escapes_a_pipeline_is_reported_instead_of_published():
+    """The copy of the new name lacks its documents, but a snapshot would show the passwords."""
+    world, blank = World(), '[{"$set": {"fullDocument.password": null}}]'
+    sections = [{"match": "users", "mongo_pipeline": blank}]
+    async with running(world, "*", collections=sections) as instance:
+        world.source.insert("users", 3)
+        world.source.rename("users", "users_old")
+        await _pass(world, 40)
+        assert codes(instance) == ["changes_uncertain"]
+    assert _published(world, "users_old") == ["rename"]

@@ -1,0 +1,116 @@
+"""Decide for all collections at once whether the MongoDB at a new address may be a clone.
+
+`mnc.position.foreign` has the rules. A clone can continue any collection whose last change precedes
+the cloning, and any that only the clone has, so those can't find out by themselves.
+"""
+
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Final
+
+from mnc.concurrency.cached_answer import CachedAnswer
+from mnc.config.change_streams import CaptureOptions
+from mnc.encode.subject import decode_name
+from mnc.errors import (
+    NatsUnavailableError,
+    PositionLostError,
+    SourceRefusedError,
+    StreamMissingError,
+)
+from mnc.lane.settings import LaneSettings
+from mnc.model import Namespace, ResumeToken
+from mnc.mongo.changes.change_source import MongoChangeSource
+from mnc.mongo.checkpoints.checkpoint_store import MongoCheckpointStore
+from mnc.nats.stream import JetStream
+from mnc.position import foreign
+from mnc.position.model import Marker, SavedCheckpoint
+
+_REUSE_S: Final = 2.0
+"""How long the verdict against a MongoDB is reused. `mnc forget` can change it."""
+
+
+@dataclass(kw_only=True, eq=False)
+class CloneCheck:
+    """Answers `mnc.position.questions.SignOfClone` for all starts of a process."""
+
+    source: Callable[[CaptureOptions], MongoChangeSource]
+    streams: Mapping[str, JetStream]
+    store: MongoCheckpointStore
+    settings: LaneSettings
+    servers: Callable[[], tuple[str, ...]]
+    _cleared: tuple[str, ...] | None = field(default=None, init=False)
+    """The servers that have passed. They aren't examined again."""
+
+    def __post_init__(self) -> None:
+        self._answer = CachedAnswer(self._examine, reuse_s=_REUSE_S)
+
+    async def sign_of_clone(self) -> str | None:
+        """Return the answer. Raises SourceError, NatsError or CheckpointError."""
+        return None if self._cleared == self.servers() else await self._answer.get()
+
+    async def _examine(self) -> str | None:
+        servers = self.servers()
+        left = foreign.left_at_other_address(await self._markers(servers), servers)
+        sign = await self._contradiction(left) if left else None
+        if sign is None:
+            self._cleared = servers
+        return sign
+
+    async def _markers(self, servers: tuple[str, ...]) -> Mapping[Namespace, Marker]:
+        """Return the markers of all streams, or enough of them to confirm the `servers`."""
+        found, failure = dict[Namespace, Marker](), None
+        for name in self.streams:
+            try:
+                found |= await self._markers_in(name)
+            except NatsUnavailableError as error:
+                failure = error
+            if any({*servers} & {*it.servers} for it in found.values()):
+                return found
+        if failure is not None:
+            raise failure
+        return found
+
+    async def _markers_in(self, stream: str) -> Mapping[Namespace, Marker]:
+        """Return the markers of the watched collections. Another MongoDB may share the stream."""
+        found = {}
+        with suppress(StreamMissingError):
+            for subject, marker in (await self.streams[stream].markers_by_subject()).items():
+                with suppress(ValueError):  # not the subject of a collection
+                    key = decode_name(subject.rpartition(".")[2])
+                    namespace = Namespace.of(str(key), home=marker.database or "")
+                    is_here = self.settings.of(namespace).nats_stream_name == stream
+                    if is_here and self.settings.is_watched(namespace):
+                        found[namespace] = marker
+        return found
+
+    async def _contradiction(self, markers: Mapping[Namespace, Marker]) -> str | None:
+        reached = {it: marker.position.token for it, marker in markers.items()}
+        for namespace, saved in (await self.store.load_all(markers)).items():
+            if isinstance(saved, SavedCheckpoint):
+                reached[namespace] = max(reached[namespace], saved.position.token)
+        newest = max(reached, key=reached.__getitem__)
+        checks = [(newest, partial(_check_position, token=reached[newest]))]
+        checks += (
+            (namespace, partial(_check_change, token=token))
+            for namespace, token in foreign.latest_changes(markers)
+        )
+        for namespace, check in checks:
+            try:
+                await check(self.source(self.settings.options(namespace)))
+            except PositionLostError as error:
+                return f"{namespace}: {error.message}"
+            except SourceRefusedError:
+                continue  # that collection's lane reports it, and the others don't wait
+        return None
+
+
+async def _check_position(source: MongoChangeSource, token: ResumeToken) -> None:
+    if (await source.current_token()).cluster_time < token.cluster_time:
+        raise PositionLostError(foreign.IN_FUTURE)
+    await source.check_history(token.cluster_time)
+
+
+async def _check_change(source: MongoChangeSource, token: ResumeToken) -> None:
+    await source.check_event(token)
