@@ -1,7 +1,8 @@
 """The manual's steps to roll back keep every copy equal to its collection."""
 
+import json
+
 import pytest
-from tests.support.forked import run_mnc
 from tests.support.jetstream import bucket_keys, read_messages
 from tests.support.manual import PAGES
 from tests.support.released import LAST_RELEASE, released_version
@@ -14,7 +15,8 @@ _COLLECTIONS = ("orders", "users")
 _DOCUMENTS = 31
 _HIDDEN = "a hidden value"
 
-_TWO_READINGS, _FOR_THE_LAST_RELEASE = "users.ssn", "users.ssn.$,ssn"
+_BLANKING = {"$set": {"fullDocument.ssn": None}}
+_FOR_THE_LAST_RELEASE = [{"$set": {"fullDocument.blank": None}}, {"$unset": "fullDocument.ssn"}]
 
 _BUCKET = """
 [[collections]]
@@ -30,12 +32,12 @@ def test_copies_follow_a_drop_a_restore_and_out_after_a_rollback(make_world, tmp
     `orders` has the default snapshots and operations, so nothing else would repair its table.
     """
     (page,) = (it.read_text() for it in PAGES if it.name == "upgrading.md")
-    assert f"`{_TWO_READINGS}` | List both: `{_FOR_THE_LAST_RELEASE}`" in page
+    assert "Write the result to a new field, and `$unset` the original" in page
     config, released = tmp_path / "mnc.toml", released_version(LAST_RELEASE)
     world = make_world(
         collections=_COLLECTIONS,
         MNC_CONFIG=str(config),
-        MONGO_EXCLUDE_FIELDS=_TWO_READINGS,
+        MONGO_PIPELINE=json.dumps([_BLANKING]),
         MONGO_SNAPSHOT="",
         MONGO_WATCH_OPERATIONS="",
     )
@@ -47,10 +49,7 @@ def test_copies_follow_a_drop_a_restore_and_out_after_a_rollback(make_world, tmp
         for collection in collections:
             collection.drop()
             ids = range(first_id, first_id + _DOCUMENTS)
-            hidden = (
-                {"ssn": _HIDDEN, "users": {"ssn": _HIDDEN}} if collection.name == "users" else {}
-            )
-            collection.insert_many({"_id": it, "total": it, **hidden} for it in ids)
+            collection.insert_many({"_id": it, "total": it, "ssn": _HIDDEN} for it in ids)
 
     def wait_for_copies():
         for collection in collections:
@@ -72,8 +71,7 @@ def test_copies_follow_a_drop_a_restore_and_out_after_a_rollback(make_world, tmp
     sink = world.sink(*_COLLECTIONS, "--view-schema=analytics")
     wait_for_copies()
 
-    assert run_mnc("check", env=deployment.settings | released).returncode == 2
-    deployment.settings |= released | {"MONGO_EXCLUDE_FIELDS": _FOR_THE_LAST_RELEASE}
+    deployment.settings |= released | {"MONGO_PIPELINE": json.dumps(_FOR_THE_LAST_RELEASE)}
     assert deployment.run("check").returncode == 0
     sink.kill()
     world.sink(*_COLLECTIONS, "--view-schema=analytics", **released)
@@ -90,6 +88,8 @@ def test_copies_follow_a_drop_a_restore_and_out_after_a_rollback(make_world, tmp
         collection.aggregate(
             [{"$match": {"_id": {"$ne": 100}}}, changed, {"$out": collection.name}]
         )
+    for collection in collections:
+        collection.update_many({}, {"$set": {"ssn": f"{_HIDDEN} again"}, "$inc": {"total": 1}})
     wait_for_copies()
 
     assert deployment.run("verify", "--state-dir", str(tmp_path / "verify")).returncode == 0

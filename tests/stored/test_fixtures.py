@@ -11,6 +11,7 @@ The fixtures of development builds have the older forms that still need a reader
 | `outdated-check` | a progress row that an older sink wrote after a newer one |
 | `converting-views` | the views of 0.7.0, which convert the documents, with their statistics |
 | `typed-rows` | views of typed rows, with their triggers |
+| `remembered-workers` | the record of a stream's workers; see `test_workers.py` |
 
 The markers of 0.1.0 to 0.4.0 have no `partitionHistory`.
 """
