@@ -233,8 +233,11 @@ def test_every_element_has_the_seq_and_the_time_of_its_document(shop):
     assert "Join" not in str(shop.query("explain select value from analytics.orders__items__tags"))
 
 
-@pytest.mark.parametrize(("chosen", "expected"), [(None, "lz4"), ("pglz", "pglz")])
-def test_large_values_are_compressed_with_lz4_unless_the_user_has_chosen(shop, chosen, expected):
+@pytest.mark.parametrize("chosen", [None, "pglz"])
+def test_large_values_are_compressed_with_lz4_unless_the_user_has_chosen(shop, chosen):
+    """Postgres may have been built without lz4."""
+    ((methods,),) = shop.query("select enumvals from pg_settings where name ~ 'toast_compression'")
+    expected = chosen or ("lz4" if "lz4" in methods else "pglz")
     if chosen:
         database = shop.db.info.dbname
         shop.db.execute(f"alter database {database} set default_toast_compression = {chosen}")
