@@ -442,7 +442,10 @@ async def test_bulk_lookup_falls_back_to_update_lookup_if_its_query_is_rejected(
         ({"$match": {"updateDescription.updatedFields.version": 1}}, True),
         ({"$unset": ["updateDescription", "fullDocumentBeforeChange.secret"]}, True),
         ({"$match": {"fullDocument.secret": 1}}, False),
-        ({"$unset": "fullDocument.secret"}, False),
+        ({"$unset": "fullDocument.secret"}, True),
+        ({"$unset": "fullDocument._id"}, False),
+        ({"$unset": "fullDocument"}, False),
+        ({"$set": {"fullDocument.secret": "$$REMOVE"}}, False),
         (_copying("$fullDocument.secret"), False),
         (_copying({"$bsonSize": "$$ROOT"}), False),
         (_copying({"$bsonSize": "$$CURRENT"}), False),
@@ -455,7 +458,7 @@ async def test_bulk_lookup_falls_back_to_update_lookup_if_its_query_is_rejected(
     ],
     ids=str,
 )
-async def test_a_backlog_uses_bulk_lookup_unless_the_pipeline_accesses_the_full_document(
+async def test_a_backlog_uses_bulk_lookup_unless_the_pipeline_needs_the_full_document(
     db, compare, stage, is_bulk
 ):
     """No event is lost or repeated when mnc switches to bulk lookup partway through a backlog.
@@ -471,6 +474,32 @@ async def test_a_backlog_uses_bulk_lookup_unless_the_pipeline_accesses_the_full_
     reading = await compare(["users"], start, count=700, is_forced=False, pipeline=pipeline)
     assert reading.lookups == ([SERVER, BULK] if is_bulk else [SERVER])
     assert len(reading.queries) <= len(reading.reply_bytes)
+
+
+@pytest.mark.parametrize("names", [["users"], ["users", "movies"]], ids=["find", "union"])
+@pytest.mark.parametrize(
+    "stages",
+    [
+        [{"$unset": "fullDocument.secret"}],
+        [{"$unset": ["fullDocument.a.secret", "fullDocument.a.0"]}],
+        [{"$unset": "fullDocument.a.secret"}, {"$project": {"fullDocument": {"a": 0}}}],
+    ],
+    ids=str,
+)
+async def test_bulk_lookup_removes_the_same_fields_as_the_pipeline(db, compare, names, stages):
+    """MongoDB removes them, so they reach no payload format, and a large one isn't transferred."""
+    fields = {"secret": 1, "0": 2, "kept": 3}
+    values = [fields, [fields, [fields], 7], [], {"secret": 1}, "text", None]
+    documents = [{"secret": 1, "a": it, "a.secret": 4} for it in values]
+    for name in names:
+        db[name].insert_many([{"_id": n, **it} for n, it in enumerate(documents)])
+    start = now(db)
+    for name in names:
+        db[name].update_many({}, _TOUCH)
+        db[name].delete_one({"_id": len(values) - 1})
+    count = len(names) * (len(values) + 1)
+    reading = await compare(names, start, count=count, pipeline=json.dumps(stages))
+    assert reading.lookups == [BULK]
 
 
 @pytest.mark.parametrize("mode", ["whenAvailable", "required"])

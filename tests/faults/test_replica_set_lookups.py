@@ -37,13 +37,13 @@ _WITHOUT_DOCUMENT = (
     [{"$unset": ["updateDescription", "fullDocumentBeforeChange.value"]}],
     [{"$set": {"updateDescription.updatedFields.tenant": "$ns.db"}}],
     [{"$set": {"fullDocumentBeforeChange.key": "$documentKey"}}],
+    [{"$project": {"fullDocument": {"value": 0}}}],
 )
 """Pipelines that allow bulk lookups."""
 
 _WITH_DOCUMENT = (
     [{"$match": {"fullDocument.is_public": {"$ne": False}}}],
     [{"$match": {"$expr": {"$ne": ["$fullDocument.is_public", False]}}}],
-    [{"$project": {"fullDocument": {"value": 0}}}],
     [{"$set": {"updateDescription.updatedFields.home": "$fullDocument.home"}}],
     [{"$set": {"updateDescription.updatedFields.bytes": {"$bsonSize": "$$ROOT"}}}],
 )

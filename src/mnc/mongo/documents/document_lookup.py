@@ -93,7 +93,11 @@ class _IdIndex(Enum):
 class DocumentLookup:
     """Fetches documents from one member. All methods raise PyMongoError."""
 
-    def __init__(self, connection: MongoConnection, member: ReadMember) -> None:
+    def __init__(
+        self, connection: MongoConnection, member: ReadMember, *, without: Collection[str] = ()
+    ) -> None:
+        """`without` has paths that MongoDB leaves out. None may be in `_id`, or in another one."""
+        self._projection = dict.fromkeys(without, 0)
         self._connection = connection
         self._member = member
         self._indexes: dict[Target, _IdIndex] = {}
@@ -119,7 +123,10 @@ class DocumentLookup:
         read_concern = {"readConcern": {"level": "majority", "afterClusterTime": at}}
         found: dict[Target, list[bytes]] = {target: [] for target in ids}
         for group in self._groups(ids):
-            command = _union(group, ids) if len(group) > 1 else _find(group[0], ids[group[0]])
+            if len(group) > 1:
+                command = _union(group, ids, self._projection)
+            else:
+                command = _find(group[0], ids[group[0]], self._projection)
             with self._calling(group[0].database) as database:
                 raws = read_all_bson(
                     database, command | read_concern, member=self._member, max_bytes=max_bytes
@@ -215,23 +222,32 @@ class DocumentLookup:
             yield self._connection.client[database]
 
 
-def _find(target: Target, ids: Collection[RawId]) -> dict[str, object]:
+def _find(
+    target: Target, ids: Collection[RawId], projection: Mapping[str, int]
+) -> dict[str, object]:
     """Return the command for the documents of one collection."""
     # With room for one more document, MongoDB closes the cursor without another round trip.
     command = {"find": target.collection, "filter": id_filter(ids), "batchSize": len(ids) + 1}
+    if projection:
+        command["projection"] = projection
     if target.uuid is not None:
         command["collectionUUID"] = bson.Binary(target.uuid, UUID_SUBTYPE)
     return command
 
 
-def _union(targets: Sequence[Target], ids: Mapping[Target, Collection[RawId]]) -> dict[str, object]:
+def _union(
+    targets: Sequence[Target],
+    ids: Mapping[Target, Collection[RawId]],
+    projection: Mapping[str, int],
+) -> dict[str, object]:
     """Return the command for the documents of several collections of one database.
 
     Each result wraps a document in a field that is named after the index of its target, such as
     `{"2": {"_id": 7, ...}}`, because MongoDB doesn't guarantee the order of a union.
     """
+    removal = [{"$project": projection}] if projection else []
     first, *others = (
-        [{"$match": id_filter(ids[target])}, {"$replaceWith": {str(index): "$$ROOT"}}]
+        [{"$match": id_filter(ids[target])}, *removal, {"$replaceWith": {str(index): "$$ROOT"}}]
         for index, target in enumerate(targets)
     )
     unions = [
