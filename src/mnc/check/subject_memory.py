@@ -27,6 +27,9 @@ _BYTES_PER_SUBJECT: Final = (240, 680)
 
 _WARN_FROM_BYTES: Final = 2**30
 
+_WARN_SNAPSHOT_FROM_BYTES: Final = 4 * 2**30
+"""Higher, because a snapshot is routine, whereas `mnc check` is run to size the servers."""
+
 _COUNTED_TOGETHER: Final = 16
 """How many collections one thread counts. A thread per collection would cost more than its
 query."""
@@ -76,6 +79,17 @@ class SubjectMemory:
         """Return the estimate for the collections that were counted."""
         return estimate(self._settings, self._with_ids, self._counts)
 
+    def snapshot_warning(self) -> str:
+        """Return a warning before a snapshot of the collections that were counted, or ""."""
+        counts = {it: count for it, count in self._counts.items() if count}
+        found = estimate(self._settings, [*counts], counts, from_bytes=_WARN_SNAPSHOT_FROM_BYTES)
+        if found.level != "warning":
+            return ""
+        return (
+            f"{found.found}; if the servers lack that memory, run `mnc snapshot --cancel`, and see "
+            "docs/performance.md#nats"
+        )
+
 
 def _size_of(namespace: Namespace, connection: MongoConnection) -> int | None:
     try:
@@ -87,9 +101,13 @@ def _size_of(namespace: Namespace, connection: MongoConnection) -> int | None:
 
 
 def estimate(
-    settings: Settings, with_ids: Sequence[Namespace], counts: Mapping[Namespace, int | None]
+    settings: Settings,
+    with_ids: Sequence[Namespace],
+    counts: Mapping[Namespace, int | None],
+    *,
+    from_bytes: int = _WARN_FROM_BYTES,
 ) -> Finding:
-    """Warn if the subjects of the collections `with_ids` may need much memory. Pure.
+    """Warn if the subjects of the collections `with_ids` may need `from_bytes` of memory. Pure.
 
     `counts` has None if the user may not count a collection, and lacks it if time ran out.
     """
@@ -117,7 +135,7 @@ def estimate(
             f"{format_bytes(least)} to {format_bytes(most)} of memory on each nats-server that "
             "holds them"
         )
-    if most >= _WARN_FROM_BYTES:
+    if most >= from_bytes:
         largest = [settings.key_of(it) for it, _ in subjects.most_common(3)]
         found += f"; the most are in {format_names(largest)}"
         remedy = (

@@ -77,6 +77,8 @@ class Request:
 
     store: Callable[[MongoRequests, Namespace], Awaitable[bool]]
     """Stores the request for a collection. Returns False if the collection isn't watched."""
+    warn: Callable[[], Awaitable[None]] | None = None
+    """Prints warnings after the preconditions have passed, and before anything is stored."""
     is_done: Callable[[RequestState], bool] = is_backfilled
     """Returns whether the request is complete. Raises CheckpointRefusedError if it has failed."""
     done: str = "done"
@@ -135,6 +137,8 @@ async def carry_out(
     """
     async with open_requests(settings) as requests:
         store = await _check_preconditions(requests, namespaces, request, settings)
+        if request.warn is not None:
+            await request.warn()
 
         def is_done(state: RequestState) -> bool:
             if store not in {None, state.store}:

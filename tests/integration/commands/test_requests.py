@@ -8,6 +8,7 @@ from datetime import UTC, datetime
 import pytest
 from tests.faults.test_checkpoint_writes import OUT_OF_DISK_SPACE
 from tests.support.deployment import TOKENS
+from tests.support.forked import CONSTANTS, run_mnc
 from tests.support.jetstream import change_stream, read_messages
 from tests.support.released import LAST_RELEASE, released_version
 from tests.support.servers import failing
@@ -109,6 +110,25 @@ def test_a_rewind_publishes_the_changes_skipped_by_deleting_a_damaged_checkpoint
     wait_until(lambda: _names(deployment) == ["insert.later"], what="only the later change")
     assert deployment.run("rewind", "users", "--to", since.isoformat()).returncode == 0
     wait_until(lambda: "insert.skipped" in _names(deployment), what="the skipped change")
+
+
+def test_a_snapshot_warns_if_its_subjects_need_gigabytes(deploy):
+    """Here a subject takes up to 1 GiB, so that four documents reach the threshold."""
+    deployment = deploy(collections=["users", "orders"])
+    for name in deployment.collections:
+        deployment.db[name].insert_many([{}, {}])
+    assert deployment.start_ready().terminate() == 0
+    large = {CONSTANTS: json.dumps({"check.subject_memory._BYTES_PER_SUBJECT": [2**29, 2**30]})}
+
+    def warns(*arguments, **settings):
+        done = run_mnc("snapshot", *arguments, env=deployment.settings | large | settings)
+        assert (done.returncode, "users: requested" in done.stdout) == (0, True)
+        return "4 subjects, which take 2 GiB to 4 GiB" in done.stderr
+
+    assert not warns("users", "orders", "--where", '{"country": "FR"}')
+    assert not warns("users")
+    assert not warns("users", "orders", NATS_SUBJECT="{stream}.{collection}.{operation}.all")
+    assert warns("users", "orders")
 
 
 def test_a_running_snapshot_reports_its_progress_and_its_rate_limit_can_be_lifted(deploy):
