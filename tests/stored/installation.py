@@ -7,7 +7,7 @@ Three instances watch four collections, each of which leaves other data behind:
 | `users` | a bucket, a large payload, a follower, the worker `mailer`, the sink and its views |
 | `orders` | a pause, custom subjects whose partitions have changed, and the worker `billing` |
 | `movies` | an unfinished snapshot |
-| `reviews` | a current checkpoint; the tests purge its marker, so that the checkpoint applies |
+| `reviews` | a change of tenant, and a current checkpoint; the tests purge its marker |
 """
 
 import json
@@ -129,7 +129,7 @@ class Installation(ExitStack):
         found = []
         for message in read_messages(self.nats.url, STREAM):
             tokens = message.subject.split(".")
-            if tokens[:2] == [STREAM, collection]:
+            if tokens[:2] == [STREAM, collection] and "Mnc-Skip-If" not in message.headers:
                 key, operation = sorted(tokens[-2:])  # in either order; digits sort first
                 if key.isdecimal():
                     found.append((operation, int(key)))

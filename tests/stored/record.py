@@ -29,7 +29,7 @@ from tests.support.sinks import OPERATIONS, SINK
 from tests.support.waiting import wait_until
 
 _SETTINGS = {
-    "MONGO_WATCH_COLLECTIONS": ",".join(COLLECTIONS),
+    "MONGO_WATCH_COLLECTIONS": ",".join([*COLLECTIONS, "archive_*"]),
     "MONGO_WATCH_OPERATIONS": OPERATIONS,
     "MONGO_RESUME_TOKENS_COLLECTION": CHECKPOINTS,
     "NATS_STREAM_NAME": STREAM,
@@ -46,8 +46,16 @@ match = "orders"
 nats_subject = "{stream}.{collection}.{partition:%d}.{id}.{operation}"
 """
 
+_REVIEWS = """
+[[collections]]
+match = "reviews"
+nats_subject = "{stream}.{collection}.{tenant:org}.{operation}.{id}"
+mongo_full_document = "required"
+mongo_full_document_before_change = "required"
+"""
+
 _MOVIES = 12
-_FEATURES = (*_OF_BUCKET, "partitions", "follower", "workers", "views")
+_FEATURES = (*_OF_BUCKET, "partitions", "follower", "workers", "views", "tenants", "wait")
 
 
 class _Scenario:
@@ -63,7 +71,7 @@ class _Scenario:
         installation, db = self._installation, self._installation.db
         version = released_version(commit)
         for name in COLLECTIONS:
-            db.create_collection(name)
+            db.create_collection(name, changeStreamPreAndPostImages={"enabled": name == "reviews"})
         self._write_sections(partitions=2)
         installation.start_instances(1, version)
         installation.wait_for_lanes()
@@ -101,6 +109,11 @@ class _Scenario:
         self._insert("users", 5)
         self._insert("orders", 5)
         self._insert("reviews", 5)
+        if "tenants" in self._features:
+            db.reviews.update_one({"_id": 5}, {"$set": {"org": "acme"}})
+            installation.wait_for_event("reviews", "update", 5)
+        if "wait" in self._features:
+            installation.mnc("wait", "--stream-only", version=version)
         wait_until(self._has_current_checkpoint, timeout_s=TIMEOUT_S, what="the checkpoint")
         installation.mnc("pause", "orders", version=version)
         db.orders.insert_one({"_id": 6})
@@ -121,7 +134,8 @@ class _Scenario:
             else:
                 general += settings
         orders = _ORDERS % partitions if "partitions" in self._features else ""
-        (self._installation.folder / "mnc.toml").write_text(general + users + orders)
+        reviews = _REVIEWS if "tenants" in self._features else ""
+        (self._installation.folder / "mnc.toml").write_text(general + users + orders + reviews)
 
     def _insert(self, collection, *ids, **fields):
         for key in ids:

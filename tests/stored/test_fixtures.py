@@ -12,6 +12,7 @@ The fixtures of development builds have the older forms that still need a reader
 | `converting-views` | the views of 0.7.0, which convert the documents, with their statistics |
 | `typed-rows` | views of typed rows, with their triggers |
 | `remembered-workers` | the record of a stream's workers; see `test_workers.py` |
+| `tenant-moves` | a change of tenant as three messages, and what `mnc wait` and a glob store |
 
 The markers of 0.1.0 to 0.4.0 have no `partitionHistory`.
 """
