@@ -9,10 +9,9 @@
 //
 // A snapshot's end may wait for a failing change in any partition. A second note, `mnc.passing`, then
 // says that a partition lets later changes pass. The failing partition writes it, partition 0 follows
-// that one, and the others follow partition 0. Each partition writes its note before it checks the
-// reason, and removes it after the last of those calls. Partition 0 removes its own note before it
-// reads the others', and handles the end only if none is left. So one of the two sides always sees the
-// other.
+// that one, and the others follow partition 0. The others write their note before they check the
+// reason, and keep it until those calls have ended. Partition 0 removes its own note before it reads
+// theirs, and handles the end only if none is left. So one of the two sides always sees the other.
 
 package mnc
 
@@ -103,19 +102,19 @@ func (b *barrier) lookAtEnd(ctx context.Context, api *api) (turn, error) {
 	if b.number > 0 && awaited == nil {
 		return turnToAcknowledge, nil
 	}
-	var isSuperseded, isFirst bool
+	var isOvertaken, isSuperseded, isFirst bool
 	b.locked(func() {
 		isHeldUp := w.waitsForFailure(end) || (awaited != nil && b.isPassing(awaited))
 		if end.isPassed = isHeldUp && isPermitted && text != ""; end.isPassed {
 			b.scheduleAlarm.ring()
 		}
-		b.wantsNote = isHeldUp || w.isOvertaken(end)
-		isSuperseded, isFirst = w.isSuperseded(end), w.isFirst(end)
+		isOvertaken, isSuperseded, isFirst = w.isOvertaken(end), w.isSuperseded(end), w.isFirst(end)
+		b.wantsNote = isHeldUp || (isOvertaken && b.number > 0)
 	})
 	if b.number == 0 && isSuperseded {
 		return turnToAcknowledge, nil
 	}
-	if awaited != nil || text != "" || b.wantsNote || !isFirst {
+	if awaited != nil || text != "" || isOvertaken || !isFirst {
 		return noTurn, nil
 	}
 	for _, other := range b.group.consumers[1:] {

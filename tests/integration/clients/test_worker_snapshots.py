@@ -79,7 +79,8 @@ def test_the_end_waits_for_a_call_that_has_passed_it_in_another_partition(
         infos = (service.info(stream, it) for it in ("", "-1", "-2", "-3"))
         return sum(bool(it["config"]["metadata"].get("mnc.passing")) for it in infos)
 
-    services.reach("handled", operation="read").wait(lambda it: passing(it) == 1, "one note")
+    notes = int(slow != 4)  # partition 0 needs none for its own calls
+    services.reach("handled", operation="read").wait(lambda it: passing(it) == notes, "the notes")
     stream.insert([1])
     services.wait(lambda it: _unacknowledged(it, stream)[3] == 2, "the delivery")
     (tmp_path / "gate").touch()

@@ -9,10 +9,10 @@
 //
 // A snapshot's end may wait for a failing change in any partition. A second note, `mnc.passing`,
 // then says that a partition lets later changes pass. The failing partition writes it, partition 0
-// follows that one, and the others follow partition 0. Each partition writes its note *before* it
-// checks the reason, and removes it after the last of those calls. Partition 0 removes its own note
-// before it reads the others', and handles the end only if none is left. So one of the two sides
-// always sees the other.
+// follows that one, and the others follow partition 0. The others write their note before they
+// check the reason, and keep it until those calls have ended. Partition 0 removes its own note
+// before it reads theirs, and handles the end only if none is left. So one of the two sides always
+// sees the other.
 
 import { setTimeout as sleep } from "node:timers/promises";
 import { firstAfter } from "./group.mjs";
@@ -94,11 +94,12 @@ export class Barrier {
     if (this.#number && !awaited) return "acknowledge";
     const isHeldUp = window.waitsForFailure(end) || (!!awaited && this.#isPassing(awaited));
     end.isPassed = isHeldUp && isPermitted && text !== "";
-    this.#wantsNote = isHeldUp || window.isOvertaken(end);
+    const isOvertaken = window.isOvertaken(end);
+    this.#wantsNote = isHeldUp || (isOvertaken && this.#number > 0);
     if (end.isPassed) this.#resume();
     if (this.#number) return null;
     if (window.isSuperseded(end)) return "acknowledge";
-    if (awaited || text || this.#wantsNote || !window.isFirst(end)) return null;
+    if (awaited || text || isOvertaken || !window.isFirst(end)) return null;
     for (const other of consumers.slice(1)) {
       if (this.#isPassing(await other.read(api))) return null;
     }
