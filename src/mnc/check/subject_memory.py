@@ -87,7 +87,7 @@ class SubjectMemory:
             return ""
         return (
             f"{found.found}; if the servers lack that memory, run `mnc snapshot --cancel`, and see "
-            "docs/performance.md#nats"
+            "docs/performance.md#load-a-large-database"
         )
 
 
