@@ -35,7 +35,9 @@ def _requested(connector):
 def _script(connector, **options):
     """Return an HTTP client that isn't a browser."""
     url = _url(connector)
-    return httpx.Client(base_url=url, headers={"Origin": url}, **options, **HTTP_OPTIONS)
+    # The server may close an idle connection just as the client reuses it.
+    headers = {"Origin": url, "Connection": "close"}
+    return httpx.Client(base_url=url, headers=headers, **options, **HTTP_OPTIONS)
 
 
 def _poll_until(tab, text, *, within):
