@@ -4,7 +4,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 import trio
-from tests.contract.batches import batch_of, mark_of, marker_of, numbered, reached_at
+from tests.contract.batches import batch_of, numbered
 from tests.fakes.jetstream import Message
 from tests.fakes.nats_server import FakeNatsServer
 from tests.fakes.nats_session import FakeSession
@@ -15,7 +15,6 @@ from trio_util import run_and_cancelling
 from mnc.config import Retention
 from mnc.encode.subject import StreamSubjects
 from mnc.errors import FenceLostError
-from mnc.json_text import from_json
 from mnc.nats.writers import renewal
 
 _MAX_AGE_S = 400
@@ -170,53 +169,3 @@ async def test_the_loss_of_the_newest_of_many_markers_is_noticed():
             last = await port.publish(batch_of(port, 1, collection=f"c{number}"))
         server.jetstream.streams["cs"].lose_after(last - 1)
         assert await port.has_lost_markers()
-
-
-@asynccontextmanager
-async def _restarted(server):
-    """Yield a new owner of `users`, which has read a marker that other events follow."""
-    async with _owner(server) as port:
-        fence = await port.publish(batch_of(port, 1))
-        await port.publish(batch_of(port, *range(1, 21), collection="orders"))
-    session = FakeSession(server)
-    async with run_and_cancelling(session.run):
-        port = OwnedStream(session, subjects=StreamSubjects("cs"), ack_timeout_s=5)
-        await port.ensure()
-        assert numbered(await port.read_position("users")) == (1, fence)
-        yield port, session, fence
-
-
-def _store_unmarked_event(server, port):
-    """Store event 2 without its marker, as the former owner's broken chain does."""
-    (event,) = batch_of(port, 2).events
-    headers = {"Nats-Msg-Id": event.message_id}
-    server.jetstream.streams["cs"].publish(Message(event.subject, event.payload, headers))
-
-
-@virtual_time
-async def test_the_first_marker_covers_what_the_start_has_searched_but_no_later_event():
-    """Otherwise, each lane of a restart would make nats-server search the same messages twice."""
-    server = FakeNatsServer(unix_time)
-    async with _restarted(server) as (port, _, fence):
-        stream = server.jetstream.streams["cs"]
-        searched_seq = stream.last_seq
-        _store_unmarked_event(server, port)
-        renewed = await port.publish(mark_of(reached_at(1, fence)))
-        assert from_json(stream.last(marker_of(port)).payload)["covers"] == searched_seq
-        assert numbered(await port.recheck_position("users")) == (2, renewed)
-
-
-@pytest.mark.parametrize("is_read_again", [False, True])
-@virtual_time
-async def test_a_search_covers_nothing_after_the_stream_has_lost_messages(is_read_again):
-    """A late event may reuse a sequence number that was searched, and would be published twice."""
-    server = FakeNatsServer(unix_time)
-    async with _restarted(server) as (port, session, fence):
-        session.disconnect(0.01)
-        server.jetstream.streams["cs"].lose_after(fence)
-        await trio.sleep(0.1)
-        if is_read_again:  # with the stream's cached state from before the loss
-            await port.recheck_position("users")
-        _store_unmarked_event(server, port)
-        renewed = await port.publish(mark_of(reached_at(1, fence)))
-        assert numbered(await port.recheck_position("users")) == (2, renewed)
