@@ -38,7 +38,8 @@ _NAMES = sorted(it.name for it in FIXTURES.iterdir())
 _BETWEEN = [name for name in _NAMES if name[0].isdigit()][1:-1]
 """The releases after the first and before the last."""
 _OPERATIONS = {"i": "insert", "u": "update", "d": "delete"}
-_OF_STOPPED_WORKERS = {"consumer_stopped", "consumer_cut_off"}
+_EXPECTED = {"consumer_stopped", "consumer_cut_off", "collection_missing"}
+"""The workers don't run, and the glob matches no collection."""
 
 _REFILLED = {"before-records", "outdated-records"}
 """Snapshots refill their buckets: large payloads may have expired, or the generation is unknown."""
@@ -211,4 +212,4 @@ def _check_instances(installation, group):
     for instance, status in zip(installation.instances, statuses, strict=True):
         assert status["ready"]
         assert instance.log("lane.failed") == []
-        assert {it["code"] for it in status["troubles"]} <= _OF_STOPPED_WORKERS
+        assert {it["code"] for it in status["troubles"]} <= _EXPECTED
