@@ -45,6 +45,14 @@ class _Writer:
         self.query(f"create role {role} login password 'secret'")
         return role
 
+    def can_read(self, role, table):
+        """Return whether a role sees any row of a table."""
+        with psycopg.connect(self._postgres.url(f"{role}:secret", self._database)) as connection:
+            try:
+                return bool(connection.execute(f"table {table}").fetchall())
+            except psycopg.errors.InsufficientPrivilege:
+                return False
+
     def run(self, method, *arguments):
         return self._runner.run(method(self._connection, *arguments))
 
@@ -232,6 +240,49 @@ def test_the_sink_warns_about_cascading_foreign_keys_and_row_level_security(writ
     writer.query("alter table users enable row level security")
     cascade, policy = writer.run(schema.hazards, writer.table.names)
     assert ("users_parent_fkey" in cascade, "row-level security" in policy) == (True, True)
+    writer.query("""create table mnc_set_aside_users (id text, reason text);
+    alter table mnc_set_aside_users enable row level security""")
+    assert "security on mnc_set_aside_users" in writer.run(schema.hazards, writer.table.names)[2]
+
+
+_DENIALS = {
+    "none": "select",
+    "revocation": "revoke select on users from {}",
+    "policy": "alter table users enable row level security",
+}
+
+
+@pytest.mark.parametrize("denial", _DENIALS)
+@pytest.mark.parametrize("is_public", [False, True])
+def test_only_readers_of_a_table_read_the_documents_that_wait_beside_it(writer, denial, is_public):
+    """Default privileges apply to those tables, and a backup role depends on that."""
+    reader = writer.new_role()
+    grantee = "public" if is_public else reader
+    writer.query(f"""grant select on users to {grantee}; {_DENIALS[denial].format(grantee)};
+    alter default privileges for role {TENANT} grant select on tables to {grantee};
+    alter table users add check (document ->> 'n' <> 'SECRET')""")
+    expected = denial == "none"
+    writer.write(("a", {"n": 1}))
+    writer.write("snapshot_begin")
+    assert writer.can_read(reader, "mnc_unchanged_users") == expected
+    writer.write(("a", {"n": 1}), "snapshot_end", ("b", {"n": "SECRET"}))
+    assert writer.can_read(reader, "mnc_set_aside_users") == expected
+    writer.write(("b", None))
+    writer.write("rename", "snapshot_begin", ("c", {"n": 2}))
+    assert writer.can_read(reader, "mnc_staged_users") == expected
+    writer.write("snapshot_end")
+    assert writer.documents == {"c": {"n": 2}}
+
+
+@pytest.mark.parametrize("denial", ["revocation", "policy"])
+def test_a_retry_hides_the_rejected_documents_of_a_table_that_was_secured_later(writer, denial):
+    reader = writer.new_role()
+    writer.query("alter table users add check (document ->> 'n' <> 'SECRET')")
+    writer.write(("a", {"n": "SECRET"}))
+    writer.query(f"grant select on all tables in schema public to {reader}")
+    writer.query(_DENIALS[denial].format(reader))
+    writer.retry()
+    assert (writer.can_read(reader, "mnc_set_aside_users"), writer.table.set_aside) == (False, 1)
 
 
 @pytest.mark.parametrize("seed", range(3))
