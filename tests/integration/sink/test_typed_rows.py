@@ -87,6 +87,18 @@ def test_the_tables_policy_applies_to_a_view_with_security_invoker(shop, make_ro
     assert shop.stored_views() == ["orders", "orders__tags"]
 
 
+@pytest.mark.skipif(is_postgres_before(15), reason="views have no security_invoker")
+def test_the_view_of_a_new_array_inherits_security_invoker(shop, make_role):
+    shop.keep({"_id": 1}, {"_id": 2})
+    _, url = make_role("""grant usage on schema analytics to {0}; grant select on orders to {0};
+    alter default privileges for role tenant in schema analytics grant select on tables to {0};
+    alter table orders enable row level security; create policy own on orders using (id = '1');
+    alter view analytics.orders set (security_invoker)""")
+    shop.keep({"_id": 1, "cards": ["a"]}, {"_id": 2, "cards": ["b"]})
+    assert (_count(url, "analytics.orders__cards"), len(shop.rows("orders__cards"))) == (1, 2)
+    assert shop.is_current()
+
+
 def test_the_views_follow_a_session_that_skips_ordinary_triggers(shop, make_role):
     """The keeper's own session may be older than the setting."""
     shop.keep({"_id": 1})
