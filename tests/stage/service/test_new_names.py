@@ -199,12 +199,19 @@ async def test_a_rename_from_a_paused_new_name_is_reported_until_that_name_is_re
     assert _published(world, "purchases") == ["rename", *_SNAPSHOT]
 
 
+@pytest.mark.parametrize(
+    "section",
+    [
+        {"mongo_pipeline": '[{"$set": {"fullDocument.password": null}}]'},
+        {"nats_payload": "field:status"},
+        {"mongo_watch_operations": ["delete"]},
+    ],
+)
 @virtual_time
-async def test_a_rename_that_escapes_a_pipeline_is_reported_instead_of_published():
+async def test_a_rename_that_escapes_a_section_is_reported_instead_of_published(section):
     """The copy of the new name lacks its documents, but a snapshot would show the passwords."""
-    world, blank = World(), '[{"$set": {"fullDocument.password": null}}]'
-    sections = [{"match": "users", "mongo_pipeline": blank}]
-    async with running(world, "*", collections=sections) as instance:
+    world, sections = World(), [{"match": "users"} | section]
+    async with running(world, "users", "*", collections=sections) as instance:
         world.source.insert("users", 3)
         world.source.rename("users", "users_old")
         await _pass(world, 40)
