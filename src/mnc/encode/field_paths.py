@@ -3,7 +3,7 @@
 `find_field` in `transcoder/headers.h` finds the same values.
 """
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 
 from bson import DBRef
 
@@ -18,6 +18,12 @@ def value_at(value: object, path: Iterable[str]) -> object:
     return value
 
 
-def field_of(change: ChangeEvent, path: Iterable[str]) -> object:
-    """Return the value in an event's document, or else in its pre-image."""
-    return value_at(change.get("fullDocument") or change.get("fullDocumentBeforeChange"), path)
+def field_of(change: ChangeEvent, path: Sequence[str]) -> object:
+    """Return the value in an event's document, or else in its pre-image.
+
+    A delete's pre-image takes precedence, because its document has only what MONGO_PIPELINE sets.
+    """
+    after, before = change.get("fullDocument"), change.get("fullDocumentBeforeChange")
+    if change.get("operationType") == "delete" and (value := value_at(before, path)) is not None:
+        return value
+    return value_at(after or before, path)
