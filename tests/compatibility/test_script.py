@@ -34,7 +34,10 @@ def checkout(tmp_path):
     released_checkout(LAST_RELEASE)  # skips the test in a shallow clone
     copy = tmp_path / "checkout"
     output_of("git", "clone", "--quiet", "--shared", "--no-checkout", ROOT, copy)
-    ignored = shutil.ignore_patterns(".git", ".venv*", ".*_cache", ".mnc", "node_modules")
+    # Other tests run `mnc verify` meanwhile, whose folder comes and goes.
+    ignored = shutil.ignore_patterns(
+        ".git", ".venv*", ".*_cache", ".mnc", "node_modules", "mnc-verify"
+    )
     shutil.copytree(ROOT, copy, ignore=ignored, dirs_exist_ok=True)
     return copy
 

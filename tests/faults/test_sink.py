@@ -146,6 +146,9 @@ def test_a_sales_report_is_the_same_in_postgres_and_mongodb_after_crashes(
             for group in db.orders.aggregate(_SAME_REPORT)
         }
         assert len(expected) > 6
+        wait_until(  # a view whose creation met a crash comes with the next attempt
+            lambda: world.query(_REPORT) is not None, timeout_s=TIMEOUT_S, what="the views"
+        )
         assert set(world.query(_REPORT)) == expected
         world.query("drop index amounts")
         world.wait_for_rows("select count(original) from stock_0", [(0,)])

@@ -11,6 +11,8 @@ that has never had a message gets their consumers.
 import math
 from collections.abc import Mapping
 from contextlib import suppress
+from functools import partial
+from operator import ne
 from typing import Any, Final
 
 import structlog
@@ -41,8 +43,10 @@ class WorkerMemory:
     async def run(self) -> None:
         """Keep the record up to date, until cancelled."""
         recorded, compare_at = None, math.inf
-        async for info in self._watch.listed_in.eventual_values(lambda it: it is not None):
-            assert info is not None  # noqa: S101 - see the predicate
+        info = None
+        while True:
+            info = await self._watch.listed_in.wait_value(partial(ne, info))
+            assert info is not None  # noqa: S101 - only the initial value is None
             firsts = {it.name: it.consumers[0] for it in self._watch.workers}
             configs = {name: remembered_config(it) for name, it in firsts.items() if is_worker(it)}
             unsure = set[str]().union(*map(possible_workers, self._watch.silent))

@@ -385,6 +385,8 @@ def test_the_filter_ignores_the_ports_of_owners_and_the_last_rows_get_the_focus(
     deploy, open_tab, tmp_path
 ):
     deployment = deploy(collections=[f"c{number:02}" for number in range(60)])
+    for name in deployment.collections:
+        deployment.db.create_collection(name)  # or the summary would report them as missing
     cluster = {"RAFT_CLUSTER_NAME": deployment.stream, "RAFT_CLUSTER_SIZE": "3"}
     instances = [
         deployment.start(
@@ -392,6 +394,8 @@ def test_the_filter_ignores_the_ports_of_owners_and_the_last_rows_get_the_focus(
         )
         for port in (4700, 4701, 4702)
     ]
+    for instance in instances:
+        instance.wait_ready(timeout_s=60)
     tab = open_tab(_url(instances[0]))
     _poll_until(tab, "60 collections, no problems", within="#summary")
     tab.click("Show more")
