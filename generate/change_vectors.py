@@ -15,7 +15,7 @@ from mnc.encode.payloads import payload_writer
 from mnc.encode.subject import StreamSubjects
 from mnc.model import Operation, StreamSeq
 from mnc.nats.connection.stream_api import StreamMessage
-from mnc.tail.parsing import read_event
+from mnc.nats.read.event_parsing import read_event
 
 _PAYLOADS: Final = (
     *(("event", False), ("canonical", False)),

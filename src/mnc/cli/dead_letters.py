@@ -34,7 +34,7 @@ from mnc.json_text import to_json
 from mnc.model import Namespace
 from mnc.nats.connection.stream_api import StreamMessage
 from mnc.quoting import printable, shell_word
-from mnc.tail.parsing import (
+from mnc.nats.read.event_parsing import (
     ReadSubject,
     id_in_subject,
     read_event,

@@ -10,7 +10,7 @@ from rich.text import Text
 
 from mnc.json_text import to_json
 from mnc.quoting import printable_json
-from mnc.tail.parsing import UNKNOWN, ShownEvent, as_mapping
+from mnc.nats.read.event_parsing import UNKNOWN, ShownEvent, as_mapping
 
 _LONG_LAG_S = 10.0
 

@@ -30,7 +30,7 @@ from mnc.mongo.discovery.collections import watched_collections
 from mnc.mongo.documents.chunks import MongoDocuments
 from mnc.mongo.filters.probes import find_absent_paths, find_setting_mistakes
 from mnc.nats.connection.wire_format import event_headers
-from mnc.tail.parsing import parsed
+from mnc.nats.read.event_parsing import parsed
 
 _BEFORE_ALL: Final = ResumeToken.before(0)
 """A token that sorts before those of all events."""

@@ -32,7 +32,7 @@ from mnc.nats.read.lookup import MessageLookup
 from mnc.nats.read.tail import MessageSource, StreamFollower
 from mnc.tail.filters import DocumentMessages, SelectedMessages
 from mnc.tail.follow import next_events
-from mnc.tail.parsing import ShownEvent
+from mnc.nats.read.event_parsing import ShownEvent
 
 _ANSWER_S = 5.0
 

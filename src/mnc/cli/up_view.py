@@ -23,7 +23,7 @@ from mnc.cli.console import EscapingConsole, text_table
 from mnc.cli.event_format import OPERATION_STYLES, event_table, format_lag, plain_line
 from mnc.config import Settings
 from mnc.tail.follow import Notice
-from mnc.tail.parsing import ShownEvent
+from mnc.nats.read.event_parsing import ShownEvent
 
 _TITLE = f"mnc {__version__}: MongoDB -> JetStream"
 _REFRESH_INTERVAL_S = 0.1

@@ -23,7 +23,7 @@ from mnc.mongo.checkpoints.requests import MongoRequests
 from mnc.mongo.connection.client import MongoConnection
 from mnc.mongo.discovery.collections import watched_collections
 from mnc.runtime_tuning import configure_allocator
-from mnc.tail.parsing import id_in_subject, readable_id
+from mnc.nats.read.event_parsing import id_in_subject, readable_id
 from mnc.verification.comparison import Comparison
 from mnc.verification.outcome import VerificationOutcome
 from mnc.verification.state import Difference, Result

@@ -10,7 +10,7 @@ from mnc.cli.worker_lookup import held_changes, oldest_change, waiting_changes_o
 from mnc.errors import NatsError
 from mnc.nats.connection.stream_api import StreamApi, StreamMessage
 from mnc.nats.read.durable_consumers import ListedConsumer
-from mnc.tail.parsing import read_event
+from mnc.nats.read.event_parsing import read_event
 from mnc.workers import requests
 from mnc.workers.progress import Worker
 from mnc.workers.skip_note import MAX_AT_ONCE

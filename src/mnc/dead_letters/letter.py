@@ -12,7 +12,7 @@ from mnc.nats.markers.event_location import (
     present_key,
 )
 from mnc.quoting import printable
-from mnc.tail.parsing import (
+from mnc.nats.read.event_parsing import (
     ReadSubject,
     document_id_in,
     id_in_payload,

@@ -7,7 +7,7 @@ import trio
 
 from mnc.errors import NatsError, StreamMissingError
 from mnc.nats.read.tail import MessageSource
-from mnc.tail.parsing import (
+from mnc.nats.read.event_parsing import (
     ReadSubject,
     ShownEvent,
     read_event,

@@ -14,7 +14,7 @@ from mnc.cli.event_format import event_table
 from mnc.cli.up_view import addresses_of, dashboard, show_dashboard
 from mnc.config import load_settings
 from mnc.model import StreamSeq
-from mnc.tail.parsing import ShownEvent
+from mnc.nats.read.event_parsing import ShownEvent
 
 NOON = datetime(2026, 5, 4, 12, tzinfo=UTC)
 SETTINGS = load_settings({"MONGO_URI": "mongodb://127.0.0.1/mnc", "MONGO_WATCH_COLLECTIONS": "a"})

@@ -11,7 +11,7 @@ from tests.unit.tail.messages import READ_SUBJECT, message, payload
 from mnc.cli.event_format import event_table, format_lag, history_lines, json_line, plain_line
 from mnc.encode.event import Encoder
 from mnc.encode.payloads import payload_writer
-from mnc.tail.parsing import read_event
+from mnc.nats.read.event_parsing import read_event
 
 
 def written(date):
