@@ -25,7 +25,7 @@ from tests.support.nats_cluster import NODES, NatsCluster
 
 from bench.figures import per_event_us, print_table
 from bench.processes import CpuMeter, rss_mb
-from mnc.embedded.servers import NatsServerProcess, start_nats_server
+from mnc.commands.embedded.servers import NatsServerProcess, start_nats_server
 
 _STREAM = "bench"
 _LANES = 4

@@ -45,7 +45,7 @@ _PARTS = {
     "settings: pydantic": "pydantic.main, pydantic.fields, pydantic.types",
     "logs and commands: structlog, rich, click": "structlog, click",
     "HTTP and metrics": "hypercorn.trio, starlette.applications, prometheus_client",
-    "mnc": "mnc.cli.serve",
+    "mnc": "mnc.commands.cli.serve",
 }
 """The modules of each part."""
 

@@ -9,7 +9,7 @@ from typing import Final, get_args
 
 from bson import Timestamp
 
-from mnc.cli.event_format import json_line
+from mnc.commands.cli.event_format import json_line
 from mnc.encode.event import Encoder
 from mnc.encode.payloads import payload_writer
 from mnc.encode.subject import StreamSubjects

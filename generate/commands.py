@@ -9,8 +9,8 @@ from typing import cast
 
 import click
 
-from mnc.cli.entry_point import EXIT_CODES, main
-from mnc.cli.status_lines import sections
+from mnc.commands.cli.entry_point import EXIT_CODES, main
+from mnc.commands.cli.status_lines import sections
 from mnc.telemetry.status import Status
 
 _CODE = re.compile(

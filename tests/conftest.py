@@ -37,9 +37,9 @@ from tests.support.setting_coverage import add_option, declared_settings, pytest
 from tests.support.sharded_cluster import ShardedCluster
 from tests.support.soak import SoakReport, soak_cpu
 
-from mnc.embedded import servers as embedded_servers
-from mnc.embedded.programs import RELEASES
-from mnc.embedded.servers import start_mongod, start_nats_server
+from mnc.commands.embedded import servers as embedded_servers
+from mnc.commands.embedded.programs import RELEASES
+from mnc.commands.embedded.servers import start_mongod, start_nats_server
 
 __all__ = [
     "browser",

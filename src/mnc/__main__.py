@@ -3,7 +3,7 @@
 import sys
 
 from mnc import name_lookup
-from mnc.cli import run
+from mnc.commands.cli import run
 from mnc.runtime_tuning import (
     collect_less_often,
     import_structlog_without_rich,

@@ -10,7 +10,7 @@ from packaging.utils import canonicalize_name
 from packaging.version import Version
 from tests.support.servers import OLD_SERVERS
 
-from mnc.embedded.programs import RELEASES
+from mnc.commands.embedded.programs import RELEASES
 
 _ROOT = Path(__file__).parents[2]
 _LOCKS = [

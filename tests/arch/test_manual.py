@@ -11,7 +11,7 @@ from generate.manual import FOLDER, rewritten
 from generate.monitoring.alerts import groups
 from tests.support.manual import PAGES
 
-from mnc.cli import main
+from mnc.commands.cli import main
 from mnc.problems import Kind
 
 _ROOT = Path(__file__).parents[2]

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from mnc.cli.entry_point import _COMMANDS
+from mnc.commands.cli.entry_point import _COMMANDS
 
 _SOURCE = Path(__file__).parents[2] / "src" / "mnc"
 
@@ -64,7 +64,7 @@ def _unquoted_arguments(source):
 
 
 def test_cli_output_is_printed_only_through_the_escaping_helpers():
-    """Code must print with `mnc.cli.output`, or `mnc.cli.console.EscapingConsole` for tables."""
+    """Code must print with `mnc.commands.cli.output`, or `mnc.commands.cli.console.EscapingConsole` for tables."""
     assert [it for it in _findings(_raw_prints) if not it.startswith(_MAY_PRINT)] == []
 
 

@@ -15,7 +15,7 @@ from tests.support.jetstream import ask_jetstream, publish_message
 from mnc.encode.headers import decode_headers
 from mnc.encode.payload_reference import with_reference
 from mnc.errors import FenceLostError
-from mnc.migration.takeover import last_published
+from mnc.commands.migration.takeover import last_published
 from mnc.nats.buckets.large_payloads import JetStreamPayloadStore
 from mnc.nats.setup.publishing_mode import PublishingMode
 from mnc.resolve import resolve

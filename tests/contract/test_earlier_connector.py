@@ -10,7 +10,7 @@ from tests.fakes.values import token
 from tests.support.jetstream import publish_message
 
 from mnc.errors import NatsRefusedError, StreamMissingError
-from mnc.migration.takeover import last_published
+from mnc.commands.migration.takeover import last_published
 from mnc.mongo.checkpoints.other_connector_tokens import EarlierTokens, earlier_tokens
 
 

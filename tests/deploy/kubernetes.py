@@ -12,7 +12,7 @@ from tests.deploy.checkout import output_of
 from tests.deploy.manifests import the
 from tests.support.missing import require_program
 
-from mnc.embedded.servers import ServerProcess, free_port
+from mnc.commands.embedded.servers import ServerProcess, free_port
 
 _START_TIMEOUT_S = 120.0
 

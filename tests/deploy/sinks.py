@@ -9,7 +9,7 @@ from tests.support.http_client import HTTP
 from tests.support.postgres import running_postgres
 from tests.support.waiting import wait_until
 
-from mnc.embedded.servers import free_port
+from mnc.commands.embedded.servers import free_port
 
 ODD_NAMES = ["*", "!audit", "order items", "007", "no", "a: b", "#x", "--verify", "{{ x }}"]
 ODD_NAMES += ["$(POSTGRES_URL_FILE)", "$$", "%n", "it's", '"a"', "a\\nb", " é😀 "]

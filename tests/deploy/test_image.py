@@ -15,7 +15,7 @@ from tests.support.jetstream import last_of_subject
 from tests.support.waiting import wait_until
 
 from mnc.config import Settings
-from mnc.embedded.servers import free_port
+from mnc.commands.embedded.servers import free_port
 
 # Whichever test comes first may have to build the image.
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200)]

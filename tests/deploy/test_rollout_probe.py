@@ -9,7 +9,7 @@ from tests.support.forked import CONSTANTS
 from tests.support.soak import variants
 from tests.support.waiting import wait_until
 
-from mnc.embedded.servers import free_port
+from mnc.commands.embedded.servers import free_port
 
 _LOST_AFTER_S = 3
 _DENYING = """

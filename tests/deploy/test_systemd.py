@@ -15,7 +15,7 @@ from tests.support.missing import require_program, skip_or_fail
 
 from mnc.cluster.storage import Storage
 from mnc.config import Settings, load_settings
-from mnc.embedded.servers import free_port
+from mnc.commands.embedded.servers import free_port
 
 _FOLDER = ROOT / ".systemd"
 _UNIT = (_FOLDER / "mnc.service").read_text()

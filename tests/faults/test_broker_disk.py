@@ -7,7 +7,7 @@ import pytest
 from tests.injection.disk import slow_disk
 from tests.support.soak import SOAK
 
-from mnc.embedded.servers import find_nats_server
+from mnc.commands.embedded.servers import find_nats_server
 
 FOREVER_S = 3600.0
 

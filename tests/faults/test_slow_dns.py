@@ -6,7 +6,7 @@ import sys
 import pytest
 from tests.injection.proxy import mongo_uri
 
-from mnc.embedded.servers import free_port
+from mnc.commands.embedded.servers import free_port
 
 _WITH_RESOLVER = """
 import importlib, os, runpy, socket, sys, time

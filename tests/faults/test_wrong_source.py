@@ -8,7 +8,7 @@ from tests.faults.test_other_history import wait_stored
 from tests.support.servers import mongodb_program
 from tests.support.waiting import wait_until
 
-from mnc.embedded.servers import start_mongod
+from mnc.commands.embedded.servers import start_mongod
 
 pytestmark = pytest.mark.own_topology
 

@@ -11,7 +11,7 @@ from tests.support.guarded import SECRET
 from tests.support.jetstream import ask_jetstream
 from tests.support.logs import unchanged_logging
 
-from mnc.cli import run
+from mnc.commands.cli import run
 
 
 @pytest.fixture

@@ -14,7 +14,7 @@ from tests.support.exposed import exposed
 
 import mnc
 from mnc import resolve
-from mnc.cli import main
+from mnc.commands.cli import main
 from mnc.config import setting_descriptions, toml_schema
 from mnc.encode.document_id import decode_document_id
 from mnc.encode.subject import decode_name

@@ -28,7 +28,7 @@ from tests.stored.installation import COLLECTIONS, DATABASE, STREAM
 from tests.support.jetstream import read_messages
 from tests.support.servers import mongodb_program
 
-from mnc.embedded.servers import start_mongod
+from mnc.commands.embedded.servers import start_mongod
 
 FIXTURES = Path(__file__).with_name("fixtures")
 

@@ -25,7 +25,7 @@ from tests.support.servers import mongodb_program
 from tests.support.sinks import CLIENT_PATH, SinkProcess
 from tests.support.waiting import wait_until
 
-from mnc.embedded.servers import start_mongod, start_nats_server
+from mnc.commands.embedded.servers import start_mongod, start_nats_server
 
 DATABASE = "shop"
 COLLECTIONS = ("users", "orders", "movies", "reviews")

@@ -28,7 +28,7 @@ from tests.support.nats_reader import Connection
 from tests.support.servers import old_nats_server
 from tests.support.waiting import wait_until
 
-from mnc.embedded.servers import start_nats_server
+from mnc.commands.embedded.servers import start_nats_server
 from mnc.nats.config.stream_config import new_config
 
 BLOCK_BYTES = 8 * 2**20

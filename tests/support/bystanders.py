@@ -27,7 +27,7 @@ import nats
 from nats.js.api import DeliverPolicy
 from tests.support.jetstream import ask_jetstream
 
-from mnc.embedded.servers import ServerProcess
+from mnc.commands.embedded.servers import ServerProcess
 
 sys.path.append(str(Path(__file__).parents[2] / "clients" / "python"))  # for the benchmarks
 from mnc_client import ChangesLostError, describe, work

@@ -42,7 +42,7 @@ _SET_CHILD_SUBREAPER = 36
 _IMPORTED = {
     "mnc": (
         *("mnc.__main__", "mnc.service.cluster_member"),
-        *(f"mnc.cli.{name}" for name in ("serve", "check", "pause", "status", "tail", "verify")),
+        *(f"mnc.commands.cli.{name}" for name in ("serve", "check", "pause", "status", "tail", "verify")),
     ),
     "python": ("nats", "psycopg", "wsproto"),
 }

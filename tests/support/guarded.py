@@ -7,7 +7,7 @@ from pymongo import MongoClient
 from tests.support.servers import mongodb_program, start_mongod_alone
 from tests.support.waiting import wait_until
 
-from mnc.embedded.servers import start_mongod
+from mnc.commands.embedded.servers import start_mongod
 
 DATABASE = "shop"
 

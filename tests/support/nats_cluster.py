@@ -9,7 +9,7 @@ from tests.support.deployment import DUPLICATE_WINDOW_S
 from tests.support.jetstream import ask_jetstream, create_stream
 from tests.support.waiting import wait_until
 
-from mnc.embedded.servers import free_port
+from mnc.commands.embedded.servers import free_port
 
 NODES = ("n1", "n2", "n3")
 

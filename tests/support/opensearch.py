@@ -13,7 +13,7 @@ from pathlib import Path
 import httpx
 from tests.support.programs import install_opensearch
 
-from mnc.embedded.servers import ServerProcess, free_port
+from mnc.commands.embedded.servers import ServerProcess, free_port
 
 _NOBODY = "65534"
 _SETPRIV = "setpriv", "--reuid", _NOBODY, "--regid", _NOBODY, "--clear-groups", "--pdeathsig=keep"

@@ -13,7 +13,7 @@ import psycopg
 from tests.support.missing import skip_or_fail
 from tests.support.waiting import wait_until
 
-from mnc.embedded.servers import free_port
+from mnc.commands.embedded.servers import free_port
 
 _OWNER = {"user": "postgres"} if os.getuid() == 0 else {}
 """Postgres never runs as root."""

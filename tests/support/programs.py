@@ -5,7 +5,7 @@ from pathlib import Path
 
 from generate.programs import FOLDER, put_on_path
 
-from mnc.embedded.programs import install_packages
+from mnc.commands.embedded.programs import install_packages
 
 PACKAGES = (
     "actionlint=1.7",

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 from pymongo import MongoClient
 
-from mnc.embedded.programs import CURRENT, install
-from mnc.embedded.servers import MongodProcess, ServerProcess, on_any_port
+from mnc.commands.embedded.programs import CURRENT, install
+from mnc.commands.embedded.servers import MongodProcess, ServerProcess, on_any_port
 
 FAIL_POINTS = ("--setParameter", "enableTestCommands=1")
 """Lets mongod accept `configureFailPoint`."""

@@ -10,7 +10,7 @@ from pymongo import MongoClient
 from tests.support.servers import FAIL_POINTS, RELEASE, mongodb_program, start_mongod_alone
 from tests.support.waiting import wait_until
 
-from mnc.embedded.servers import ServerProcess, free_port, start_mongod
+from mnc.commands.embedded.servers import ServerProcess, free_port, start_mongod
 
 _HOST = "127.0.0.1"
 _NAMES = ("shard1", "shard2")

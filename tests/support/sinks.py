@@ -15,7 +15,7 @@ from tests.support.jetstream import ask_jetstream
 from tests.support.postgres import running_postgres
 from tests.support.waiting import wait_until
 
-from mnc.embedded.servers import free_port
+from mnc.commands.embedded.servers import free_port
 from mnc.encode.bson_json import to_plain_json
 from mnc.encode.document_id import encode_document_id
 

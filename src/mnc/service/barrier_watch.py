@@ -1,4 +1,4 @@
-"""Bring the checkpoints up to the latest barriers soon, for `mnc wait` (`mnc.waiting`).
+"""Bring the checkpoints up to the latest barriers soon, for `mnc wait` (`mnc.commands.waiting`).
 
 They get there anyway, but an idle change stream reports its position only every eight seconds, and
 a quiet collection's checkpoint follows every 30. So this module only saves time: it reopens idle

@@ -24,7 +24,7 @@ from tests.support.sinks import OPERATIONS
 from tests.support.soak import variants
 from tests.support.waiting import wait_until
 
-from mnc.embedded.servers import ServerProcess, free_port
+from mnc.commands.embedded.servers import ServerProcess, free_port
 from mnc.encode.bson_json import to_plain_json
 
 _API_KEY = "a-key-for-this-test-only"

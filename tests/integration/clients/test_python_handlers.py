@@ -37,7 +37,7 @@ from tests.support.http_server import http_server
 from tests.support.jetstream import publish_message
 from tests.support.waiting import wait_until
 
-from mnc.embedded.servers import free_port
+from mnc.commands.embedded.servers import free_port
 
 __all__ = ["unlinked"]
 

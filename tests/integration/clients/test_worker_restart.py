@@ -27,7 +27,7 @@ _REPLAY = "restart", "mailer", "--from", "start", "--yes"
 
 _KILLED_AFTER = """
 import os, sys
-from mnc.cli.workers import workers
+from mnc.commands.cli.workers import workers
 from mnc.workers import requests, takeover
 
 verb, left = sys.argv[1], int(sys.argv[2])

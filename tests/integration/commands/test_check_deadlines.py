@@ -8,7 +8,7 @@ from pymongo import MongoClient
 from tests.integration.checking import create_stream, run_check
 from tests.support.jetstream import ask_jetstream
 
-from mnc.check import filters, nats, servers
+from mnc.commands.check import filters, nats, servers
 from mnc.errors import SourceUnavailableError
 
 

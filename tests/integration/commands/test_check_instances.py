@@ -7,7 +7,7 @@ from tests.integration.instances import Instance
 from tests.support.cluster import SIZE
 from tests.support.servers import login
 
-from mnc.check.cluster import check_instances
+from mnc.commands.check.cluster import check_instances
 from mnc.cluster.messages import Stamp, scope
 from mnc.nats.connection.session import NatsSession
 from mnc.raft import NodeId

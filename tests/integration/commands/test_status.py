@@ -9,7 +9,7 @@ import pytest
 from tests.support.forked import run_mnc
 from tests.support.waiting import HANG_S, wait_until
 
-from mnc.cli import run
+from mnc.commands.cli import run
 
 
 @pytest.fixture

@@ -6,8 +6,8 @@ import pytest
 from pymongo import MongoClient
 from tests.integration.checking import run_check
 
-from mnc.check import filters
-from mnc.cli import run
+from mnc.commands.check import filters
+from mnc.commands.cli import run
 from mnc.config import Settings
 from mnc.model import Namespace
 from mnc.mongo.checkpoints.own_documents import document_key

@@ -118,7 +118,7 @@ def test_a_restart_counts_the_unhandled_changes_of_the_slowest_partition(deploy)
 
 _INTERRUPTED = """
 import os, sys
-from mnc.cli.workers import workers
+from mnc.commands.cli.workers import workers
 from mnc.workers import requests
 
 async def ask_and_signal(api, *request, ask=requests._ask):

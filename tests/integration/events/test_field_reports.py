@@ -6,7 +6,7 @@ import pytest
 from tests.support.leaks import CANARY
 from tests.support.waiting import wait_until
 
-from mnc.cli import run
+from mnc.commands.cli import run
 
 pytestmark = pytest.mark.short_timers("fields")
 

@@ -9,7 +9,7 @@ import sys
 import pytest
 from tests.support.credentials import Authority
 
-from mnc.embedded.servers import free_port
+from mnc.commands.embedded.servers import free_port
 
 pytestmark = pytest.mark.skipif(
     sys.version_info < (3, 14), reason="up to Python 3.13, trio-asyncio runs without patches"

@@ -10,7 +10,7 @@ from tests.support.missing import require_program
 from tests.support.soak import variants
 from tests.support.waiting import wait_until
 
-from mnc.embedded.servers import ServerProcess, on_any_port
+from mnc.commands.embedded.servers import ServerProcess, on_any_port
 
 _DASHBOARD = json.loads((FOLDER / "dashboard.json").read_text())
 _OF_PROCESSES = ("Memory", "CPU cores", "Uptime", "Open files")

@@ -6,7 +6,7 @@ from tests.support.guarded import SECRET
 from tests.support.servers import start_mongod_alone
 from tests.support.waiting import wait_until
 
-from mnc.embedded.servers import free_port
+from mnc.commands.embedded.servers import free_port
 
 _QUIET_S = 5.0
 _QUIET_LINES = 6

@@ -15,7 +15,7 @@ from tests.support.guarded import DATABASE, guarded_mongod
 from tests.support.sinks import CLIENT_PATH, SINK, postgres, start_process
 from tests.support.waiting import wait_until
 
-from mnc.embedded.servers import start_nats_server
+from mnc.commands.embedded.servers import start_nats_server
 
 __all__ = ["postgres", "start_process"]
 

@@ -12,7 +12,7 @@ from tests.support.sinks import CLIENT_PATH, SINK, TIMEOUT_S
 from tests.support.soak import variants
 from tests.support.waiting import wait_until
 
-from mnc.embedded.servers import free_port
+from mnc.commands.embedded.servers import free_port
 
 _WAITING = "waiting until another sink"
 

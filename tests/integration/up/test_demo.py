@@ -7,7 +7,7 @@ import trio
 from structlog.testing import capture_logs
 from tests.support.servers import failing
 
-from mnc.embedded.demo import write_demo
+from mnc.commands.embedded.demo import write_demo
 
 
 async def test_the_demo_keeps_writing_after_a_mongodb_outage(mongod, mongo_client, database):

@@ -11,9 +11,9 @@ import pytest
 from tests.injection.processes import freeze
 from tests.support.servers import mongodb_program
 
-from mnc.embedded import programs
-from mnc.embedded.programs import ServerNotFoundError, find_mongod, find_nats_server
-from mnc.embedded.servers import ServerFailedError, ServerProcess, free_port, start_mongod
+from mnc.commands.embedded import programs
+from mnc.commands.embedded.programs import ServerNotFoundError, find_mongod, find_nats_server
+from mnc.commands.embedded.servers import ServerFailedError, ServerProcess, free_port, start_mongod
 
 
 def test_a_port_in_use_is_reported_with_the_servers_error_and_log_path(start_own_nats, tmp_path):

@@ -7,10 +7,10 @@ from pymongo import MongoClient
 from pymongo.errors import OperationFailure
 from tests.support.servers import FAIL_POINTS
 
-from mnc.embedded import folder
-from mnc.embedded.folder import UpgradeError, start_upgraded
-from mnc.embedded.programs import ServerNotFoundError, install
-from mnc.embedded.servers import start_mongod
+from mnc.commands.embedded import folder
+from mnc.commands.embedded.folder import UpgradeError, start_upgraded
+from mnc.commands.embedded.programs import ServerNotFoundError, install
+from mnc.commands.embedded.servers import start_mongod
 
 
 @contextmanager

@@ -18,7 +18,7 @@ from tests.support.jetstream import ask_jetstream, read_messages
 from tests.support.manual import code_blocks
 from tests.support.waiting import wait_until
 
-from mnc.embedded.programs import install
+from mnc.commands.embedded.programs import install
 
 __all__ = ["client_packages"]
 

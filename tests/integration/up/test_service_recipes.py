@@ -14,7 +14,7 @@ from tests.support.forked import run_mnc
 from tests.support.manual import service_recipes
 from tests.support.sinks import OPERATIONS
 
-from mnc.embedded.programs import install
+from mnc.commands.embedded.programs import install
 
 _MESSY = ({"_id": "bare"}, {"_id": "odd", "status": [1, {}]}, {"_id": "guest", "status": "paid"})
 

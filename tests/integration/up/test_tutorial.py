@@ -17,8 +17,8 @@ from pymongo import MongoClient
 from tests.support.forked import ForkedProcess
 from tests.support.waiting import wait_until
 
-from mnc.embedded.programs import install
-from mnc.embedded.servers import free_port
+from mnc.commands.embedded.programs import install
+from mnc.commands.embedded.servers import free_port
 
 _ROOT = Path(__file__).parents[3]
 _TIMEOUT_S = 120

@@ -15,8 +15,8 @@ from tests.support.jetstream import count_events
 from tests.support.servers import has_ended
 from tests.support.waiting import wait_until
 
-from mnc.embedded.programs import CURRENT, install
-from mnc.embedded.servers import start_mongod
+from mnc.commands.embedded.programs import CURRENT, install
+from mnc.commands.embedded.servers import start_mongod
 
 _TIMEOUT_S = 60
 _SOON_S = 20

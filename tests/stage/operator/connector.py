@@ -30,7 +30,7 @@ from tests.stage.operator.steps import (
 from tests.stage.process import OWN_STREAM
 from tests.stage.single_instance import SingleInstance, watching
 
-from mnc.cli.requests import is_backfilled
+from mnc.commands.cli.requests import is_backfilled
 from mnc.errors import CheckpointError, CheckpointRefusedError, SourceError, SourceUnavailableError
 from mnc.lifecycle import Capturing
 from mnc.model import OPERATIONS_OF_COPIES, ClusterTime, Namespace

@@ -5,7 +5,7 @@ import traceback
 
 import pytest
 
-from mnc.cli.command_settings import nats_settings
+from mnc.commands.cli.command_settings import nats_settings
 from mnc.config import load_settings, setting_descriptions, settings_in_force
 from mnc.config.load import unknown_variables
 from mnc.errors import ConfigError

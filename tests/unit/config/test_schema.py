@@ -7,7 +7,7 @@ from typing import Literal, get_args, get_origin
 import pytest
 from jsonschema import Draft202012Validator, ValidationError
 
-from mnc.cli import run
+from mnc.commands.cli import run
 from mnc.config import Settings, setting_descriptions, toml_schema
 
 _GOOD = {

@@ -3,7 +3,7 @@
 import pytest
 from tests.stage.single_instance import watching
 
-from mnc.cli.command_settings import nats_settings
+from mnc.commands.cli.command_settings import nats_settings
 from mnc.config import load_settings, settings_in_force
 from mnc.config.collection import split_mask
 from mnc.errors import ConfigError

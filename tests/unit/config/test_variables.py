@@ -4,7 +4,7 @@ import os
 
 import pytest
 
-from mnc.cli.command_settings import command_settings, nats_settings
+from mnc.commands.cli.command_settings import command_settings, nats_settings
 from mnc.config import find_setting_warnings, load_safe_settings, setting_descriptions
 from mnc.errors import ConfigError
 from mnc.model import Namespace

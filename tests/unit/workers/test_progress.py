@@ -7,7 +7,7 @@ from itertools import groupby
 import pytest
 from tests.unit.workers.listings import DAY_S, glance, reported, watch
 
-from mnc.cli.status_lines import diagnosis_section
+from mnc.commands.cli.status_lines import diagnosis_section
 from mnc.telemetry.stream_metrics import StreamMetrics
 
 _SERIAL = {"window": 1, "pin": "", "held": 1}

@@ -1,0 +1,86 @@
+"""Reports what only a running connector can know, from the records that it keeps in MongoDB.
+
+All of these findings are warnings, because they say nothing about whether `mnc serve` would work
+with the settings that are being checked.
+"""
+
+from collections import defaultdict
+from collections.abc import Sequence
+from datetime import UTC, datetime
+
+from mnc.commands.check.finding import Check, Finding
+from mnc.commands.check.mongo_findings import possible_conflict
+from mnc.config import Settings
+from mnc.config.digests import differing, setting_digests
+from mnc.errors import Reason, StreamMissingError
+from mnc.formatting import format_names
+from mnc.model import ClusterTime
+from mnc.mongo.checkpoints.conflicts import StreamUser
+from mnc.mongo.checkpoints.heartbeats import ALIVE, NO_STREAM, ConnectorConfig, MongoHeartbeats
+from mnc.mongo.checkpoints.instance_reports import VALID, MongoInstanceReports
+from mnc.mongo.checkpoints.losses import MongoLosses
+from mnc.mongo.connection.client import MongoConnection
+from mnc.nats.connection.session import NatsSession
+from mnc.nats.connection.stream_api import StreamApi
+from mnc.problems import Kind
+
+
+async def loss_findings(mongo: MongoConnection, settings: Settings) -> Sequence[Finding]:
+    """Return a finding for each kind of recorded loss. Raises CheckpointError."""
+    store = MongoLosses(
+        mongo, collection=settings.mongo_resume_tokens_collection, stream_of=settings.stream_of
+    )
+    affected = defaultdict[Kind, list[str]](list)
+    for loss in await store.in_streams(settings.streams, settings.selections):
+        affected[loss.kind].append(loss.problem.subject)
+    return [
+        Check("MongoDB", "losses").warning(
+            f"{format_names(sorted({*names}))}: {kind.cause}", kind=kind
+        )
+        for kind, names in affected.items()
+    ]
+
+
+async def instance_findings(
+    mongo: MongoConnection, settings: Settings, *, now: ClusterTime
+) -> Sequence[Finding]:
+    """Return the instances' problems, and how their settings differ. Raises CheckpointError."""
+    check, found = Check("settings", "running"), dict[Kind, Finding]()
+    own = setting_digests(settings, watched=settings.mongo_watch_collections)
+    for at, report in (await MongoInstanceReports(mongo, settings).read()).values():
+        if datetime.fromtimestamp(now.seconds, UTC) - at > VALID:
+            continue
+        for it in report.problems:
+            text = f"{report.name} reports: {it.message}"
+            found.setdefault(it.kind, check.warning(text, it.remedy, kind=it.kind))
+        if settings.raft_cluster_size > 1 and (names := differing(own, report.settings)):
+            text = (
+                f"the settings of {report.name} differ from this command's settings in "
+                f"{', '.join(names)}"
+            )
+            found[Kind.SETTINGS_DIFFER] = check.warning(text, kind=Kind.SETTINGS_DIFFER)
+    return [*found.values()]
+
+
+async def conflict_findings(
+    mongo: MongoConnection, session: NatsSession, settings: Settings
+) -> Sequence[Finding]:
+    """Return the connectors that `mnc serve` stops for. Raises CheckpointError and NatsError."""
+    heartbeats = MongoHeartbeats(mongo, collection=settings.mongo_resume_tokens_collection)
+    stored, since = await heartbeats.read(), await heartbeats.now() - ALIVE
+    reasons = list[Reason]()
+    for stream in sorted({it.stream for it in stored if it.used_at > since} & {*settings.streams}):
+        try:
+            created = (await StreamApi(session, stream=stream).existing_info()).created
+        except StreamMissingError:
+            created = NO_STREAM
+        user = StreamUser(
+            stream=stream,
+            created=created,
+            config=ConnectorConfig.of(settings, watched=settings.mongo_watch_collections),
+            home=heartbeats.home,
+            collection=heartbeats.collection,
+        )
+        is_outsider = stream == settings.nats_stream_name  # only an instance's disk can disprove it
+        reasons += user.reasons_to_stop(stored, since=since, is_outsider=is_outsider)
+    return [possible_conflict(reason) for reason in dict.fromkeys(reasons)]
