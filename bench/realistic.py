@@ -54,7 +54,7 @@ from bench.workload import (
     write_numbers,
     write_on_time,
 )
-from mnc.json_text import from_json
+from mnc.support.json_text import from_json
 
 _GO = "Go"
 _WARM_UP_S = 2.0

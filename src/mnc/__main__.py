@@ -2,9 +2,9 @@
 
 import sys
 
-from mnc import name_lookup
+from mnc.support import name_lookup
 from mnc.commands.cli import run
-from mnc.runtime_tuning import (
+from mnc.support.runtime_tuning import (
     collect_less_often,
     import_structlog_without_rich,
     skip_final_collection,

@@ -69,7 +69,7 @@ def test_cli_output_is_printed_only_through_the_escaping_helpers():
 
 
 def test_values_in_shell_commands_that_mnc_suggests_are_quoted():
-    """Use `collection_argument` or `shell_word` of `mnc.quoting`, or `:d` for a number."""
+    """Use `collection_argument` or `shell_word` of `mnc.support.quoting`, or `:d` for a number."""
     assert _findings(_unquoted_arguments) == []
 
 

@@ -2,7 +2,7 @@
 
 from tests.fakes.values import event, token
 
-from mnc.json_text import to_json
+from mnc.support.json_text import to_json
 from mnc.model import Epoch, ResumeToken, StreamSeq
 from mnc.nats.writers import Batch
 from mnc.position.model import LaneProgress, Marker, Position

@@ -8,7 +8,7 @@ from tests.contract.batches import batch_of, mark_of, marker_of, reached_at
 from tests.fakes.values import token
 
 from mnc.errors import NatsRefusedError
-from mnc.json_text import from_json, to_json
+from mnc.support.json_text import from_json, to_json
 from mnc.nats.markers.position_markers import last_positions
 
 _COMMON = "{stream}.{collection}.{operation}.{id}"

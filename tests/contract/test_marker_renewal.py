@@ -16,7 +16,7 @@ from tests.support.jetstream import last_of_subject, publish_message, read_messa
 
 from mnc.encode.subject import StreamSubjects
 from mnc.errors import FenceLostError, OutcomeUnknownError
-from mnc.json_text import from_json
+from mnc.support.json_text import from_json
 from mnc.nats.connection.stream_api import StreamApi
 from mnc.nats.markers import marker_placement
 from mnc.nats.markers.released_markers import ReleasedMarkers

@@ -19,7 +19,7 @@ from trio.to_thread import run_sync
 from mnc.config import NatsSecurity
 from mnc.encode.subject import StreamSubjects, SubjectTemplate
 from mnc.errors import NatsError, PayloadTooLargeError
-from mnc.json_text import to_json
+from mnc.support.json_text import to_json
 from mnc.model import EncodedEvent, StreamSeq
 from mnc.nats.connection.session import NatsSession
 from mnc.nats.connection.stream_api import StreamApi

@@ -19,7 +19,7 @@ from tests.support.servers import login, reload
 from mnc.encode import links
 from mnc.encode.subject import StreamSubjects
 from mnc.errors import FenceLostError, NatsError, NatsRefusedError, StreamFullError
-from mnc.json_text import from_json
+from mnc.support.json_text import from_json
 from mnc.nats.connection.session import NatsSession
 
 pytestmark = pytest.mark.usefixtures("deadline")

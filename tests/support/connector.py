@@ -12,7 +12,7 @@ from tests.support.http_client import HTTP
 from tests.support.leaks import leaks_in
 from tests.support.waiting import wait_until
 
-from mnc.quoting import printable_json
+from mnc.support.quoting import printable_json
 
 _INHERITED = ("PATH", "PYTHONPATH", "LOG_LEVEL")
 """The only variables that a connector inherits, because others may hold settings."""

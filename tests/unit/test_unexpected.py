@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from tests.fakes.values import Highest
 
-from mnc.backoff import Backoff
+from mnc.support.backoff import Backoff
 from mnc.errors import NatsUnavailableError, Recovery, UnexpectedError, isolated, traceback_of
 
 _AWAY = NatsUnavailableError("away")
@@ -41,7 +41,7 @@ def test_an_unexpected_error_reports_its_type_and_source_location():
     error = outcome.error
     assert isinstance(error, UnexpectedError)
     assert error.recovery is Recovery.UNKNOWN
-    assert error.message.startswith("unexpected TypeError in mnc.backoff, line ")
+    assert error.message.startswith("unexpected TypeError in mnc.support.backoff, line ")
     assert "longest_s" in error.traceback
     assert "traceback in the log" in error.remedy
     assert data not in f"{error}{error.traceback}"

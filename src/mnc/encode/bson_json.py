@@ -39,8 +39,8 @@ from bson.binary import UUID_SUBTYPE, UuidRepresentation
 from bson.datetime_ms import DatetimeMS
 from bson.json_util import JSONMode, JSONOptions
 
-from mnc.json_text import plain, to_json
-from mnc.runtime_tuning import MMAP_THRESHOLD_BYTES
+from mnc.support.json_text import plain, to_json
+from mnc.support.runtime_tuning import MMAP_THRESHOLD_BYTES
 
 NS_PER_MS: Final = 1_000_000
 

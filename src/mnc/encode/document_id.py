@@ -50,7 +50,7 @@ from bson.datetime_ms import DatetimeMS
 from bson.errors import BSONError
 
 from mnc.encode.bson_json import from_millis, iso_date, millis, name_of_double, regex_options
-from mnc.json_text import from_json, to_json
+from mnc.support.json_text import from_json, to_json
 
 SUBJECT_TOKEN_LIMIT: Final = 200
 """The maximum length of a token; a longer one is replaced by a digest. nats-server closes the

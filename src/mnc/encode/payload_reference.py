@@ -11,7 +11,7 @@ from dataclasses import asdict, dataclass
 from typing import Final
 
 from mnc.encode.headers import encode_headers, labelled_as_json
-from mnc.json_text import from_json, to_json
+from mnc.support.json_text import from_json, to_json
 from mnc.model import EncodedEvent
 
 PAYLOAD_HEADER: Final = "Mnc-Payload"

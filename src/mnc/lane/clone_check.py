@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
 
-from mnc.concurrency.cached_answer import CachedAnswer
+from mnc.support.concurrency.cached_answer import CachedAnswer
 from mnc.config.change_streams import CaptureOptions
 from mnc.encode.subject import decode_name
 from mnc.errors import (

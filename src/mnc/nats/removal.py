@@ -18,10 +18,10 @@ from collections.abc import Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from functools import partial
 
-from mnc.concurrency.fan_out import for_each
+from mnc.support.concurrency.fan_out import for_each
 from mnc.encode.subject import dead_letter_subject
 from mnc.errors import NatsRefusedError, NatsUnavailableError, OutcomeUnknownError
-from mnc.formatting import format_version
+from mnc.support.formatting import format_version
 from mnc.model import StreamSeq
 from mnc.nats.config.stream_config import SAFE_PURGES, has_safe_purges
 from mnc.nats.config.subject_patterns import covers, overlap

@@ -16,8 +16,8 @@ from typing import Final
 
 import trio
 
-from mnc.concurrency.fan_out import QUICK_ITEMS, in_turns
-from mnc.concurrency.rerun import run_with_each
+from mnc.support.concurrency.fan_out import QUICK_ITEMS, in_turns
+from mnc.support.concurrency.rerun import run_with_each
 from mnc.errors import CheckpointError
 from mnc.lane.lane import Lane
 from mnc.model import ClusterTime

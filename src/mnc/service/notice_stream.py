@@ -16,7 +16,7 @@ from mnc.errors import (
     OutcomeUnknownError,
     StreamMissingError,
 )
-from mnc.json_text import to_json
+from mnc.support.json_text import to_json
 from mnc.model import Namespace
 from mnc.nats.config.stream_config import NOTICES_BYTES, NOTICES_DESCRIPTION, notice_stream
 from mnc.nats.config.stream_info import StreamConfig

@@ -18,7 +18,7 @@ from structlog.typing import EventDict, Processor
 
 from mnc.config import LogFormat, LogLevel, mask_credentials
 from mnc.errors import explained, traceback_of
-from mnc.quoting import printable, printable_lines
+from mnc.support.quoting import printable, printable_lines
 
 _FIRST_KEYS = ("timestamp", "level", "event")
 

@@ -31,7 +31,7 @@ from urllib3.util import ssl_
 
 from mnc import __version__
 from mnc.errors import MncError
-from mnc.formatting import format_names
+from mnc.support.formatting import format_names
 from mnc.model import EncodedEvent, Namespace
 from mnc.telemetry.tracing import Tracing
 

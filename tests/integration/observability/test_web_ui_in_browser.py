@@ -15,7 +15,7 @@ import trio
 from tests.fakes.values import worker_status
 from tests.stage.service.http.serving import FakeProbes, admin, collection, start_server, stuck
 
-from mnc.concurrency.cached_answer import CachedAnswer
+from mnc.support.concurrency.cached_answer import CachedAnswer
 from mnc.errors import (
     NatsUnavailableError,
     PositionLostError,

@@ -191,7 +191,7 @@ async def test_a_shutdown_saves_every_idle_checkpoint_even_if_mongodb_is_slow(mo
     While mnc runs, they advance through one shared position. Older versions of mnc can't read that
     position, so a downgrade needs the individual checkpoints.
     """
-    monkeypatch.setattr("mnc.concurrency.batched_calls._MAX_BATCH", 1)
+    monkeypatch.setattr("mnc.support.concurrency.batched_calls._MAX_BATCH", 1)
     world, names = World(), [f"c{number}" for number in range(200)]
     async with Process(world, *names):
         await trio.sleep(5)

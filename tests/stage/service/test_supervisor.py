@@ -12,7 +12,7 @@ from tests.fakes.values import ns
 from tests.fakes.virtual_time import virtual_time
 from tests.stage.process import OWN_STREAM, Process, World
 
-from mnc.concurrency.fan_out import _AT_ONCE
+from mnc.support.concurrency.fan_out import _AT_ONCE
 from mnc.config.change_streams import CaptureOptions
 from mnc.errors import (
     CheckpointUnavailableError,

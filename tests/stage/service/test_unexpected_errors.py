@@ -11,7 +11,7 @@ from tests.fakes.values import ns, why_unready
 from tests.fakes.virtual_time import virtual_time
 from tests.stage.process import Process, World
 
-from mnc.backoff import keep_running
+from mnc.support.backoff import keep_running
 from mnc.lifecycle import Capturing
 from mnc.nats.writers import CollectionWriter
 

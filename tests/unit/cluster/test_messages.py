@@ -19,7 +19,7 @@ from mnc.cluster.messages import (
     encode_payload,
     scope,
 )
-from mnc.json_text import from_json, to_json
+from mnc.support.json_text import from_json, to_json
 from mnc.raft import Configuration, NoOp
 
 _RELEASED = Path(__file__).with_name("messages_of_last_release.json")

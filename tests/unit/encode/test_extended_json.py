@@ -28,8 +28,8 @@ from tests.unit.encode.bson_values import decimals, documents
 
 from mnc.encode import bson_json
 from mnc.encode.bson_json import decimal_text, to_extended_json
-from mnc.json_text import to_json
-from mnc.runtime_tuning import MMAP_THRESHOLD_BYTES
+from mnc.support.json_text import to_json
+from mnc.support.runtime_tuning import MMAP_THRESHOLD_BYTES
 
 UUID_BYTES = bytes.fromhex("550e8400e29b41d4a716446655440000")
 

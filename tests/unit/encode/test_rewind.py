@@ -4,7 +4,7 @@ from tests.fakes.values import event, events, token
 
 from mnc.encode.progress_header import with_progress
 from mnc.encode.rewind import rewound
-from mnc.json_text import to_json
+from mnc.support.json_text import to_json
 from mnc.model import Rewind, Snapshot
 from mnc.position.format import write_backfill
 

@@ -10,7 +10,7 @@ from mnc.encode.defects import Defect
 from mnc.encode.headers import decode_headers
 from mnc.encode.progress_header import SNAPSHOT_HEADER
 from mnc.encode.snapshot import Document, as_change_event, encode_documents
-from mnc.json_text import from_json, to_json
+from mnc.support.json_text import from_json, to_json
 from mnc.model import TOKEN_LIMIT, ResumeToken, Snapshot
 from mnc.position.format import write_backfill
 

@@ -12,7 +12,7 @@ from tests.fakes.stream_info import reply_with
 
 from mnc.encode.subject import StreamSubjects
 from mnc.errors import NatsError, NatsUnavailableError, OutcomeUnknownError, StreamFullError
-from mnc.json_text import to_json
+from mnc.support.json_text import to_json
 from mnc.model import StreamSeq
 from mnc.nats.connection.client import PatchedClient
 from mnc.nats.connection.failures import WRONG_STREAM

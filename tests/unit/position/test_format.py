@@ -6,7 +6,7 @@ import bson
 import pytest
 from bson import Timestamp
 
-from mnc.json_text import from_json, to_json
+from mnc.support.json_text import from_json, to_json
 from mnc.model import UNKNOWN_QUERY, ClusterTime, ResumeToken, Snapshot
 from mnc.position.format import read_checkpoint, read_marker, write_checkpoint, write_marker
 from mnc.position.legacy import CheckpointWithoutRecord

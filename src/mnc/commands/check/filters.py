@@ -20,7 +20,7 @@ from mnc.config.filter_mistakes import (
 )
 from mnc.config.selection import is_glob
 from mnc.errors import CheckpointError, Reason
-from mnc.formatting import format_names
+from mnc.support.formatting import format_names
 from mnc.model import Namespace, QueryEvidence
 from mnc.mongo.checkpoints.field_records import MongoFieldRecords, StoredFields
 from mnc.mongo.connection.client import MongoConnection

@@ -21,11 +21,11 @@ from pymongo.read_preferences import ReadPreference
 
 from mnc.commands.check import mongo_findings as findings
 from mnc.commands.check.finding import Check, Finding
-from mnc.concurrency.fan_out import for_each
+from mnc.support.concurrency.fan_out import for_each
 from mnc.config import Settings
 from mnc.config.change_streams import CaptureOptions, change_stream_needs
 from mnc.errors import CheckpointError, SourceError, SourceRefusedError, SourceUnavailableError
-from mnc.formatting import format_duration
+from mnc.support.formatting import format_duration
 from mnc.model import ALL_DATABASES, ClusterTime, Namespace, ResumeToken
 from mnc.mongo.changes.change_source import MongoChangeSource
 from mnc.mongo.changes.change_stream import MongoChangeStream, StartAt

@@ -12,7 +12,7 @@ from mnc.commands.check.finding import Check, Finding
 from mnc.config import Settings, SuspiciousEntry
 from mnc.config.change_streams import ChangeStreamNeeds
 from mnc.errors import Reason, SourceError, SourceLimitError
-from mnc.formatting import (
+from mnc.support.formatting import (
     format_bytes,
     format_databases,
     format_duration,

@@ -23,8 +23,8 @@ from mnc.errors import (
     Reason,
     StreamMissingError,
 )
-from mnc.formatting import format_names
-from mnc.json_text import to_json
+from mnc.support.formatting import format_names
+from mnc.support.json_text import to_json
 from mnc.model import Namespace
 from mnc.nats.config import retention, stream_config
 from mnc.nats.config.account import SIZE_DEMANDED, NewStream, Quota

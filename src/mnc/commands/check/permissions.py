@@ -3,7 +3,7 @@
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 
 from mnc.commands.check.finding import Check, Finding
-from mnc.formatting import format_names
+from mnc.support.formatting import format_names
 from mnc.nats.config.permissions import (
     USER_INFO,
     Need,

@@ -11,7 +11,7 @@ from rich.text import Text
 
 from mnc.commands.check.finding import Finding
 from mnc.problems import KINDS
-from mnc.quoting import printable
+from mnc.support.quoting import printable
 
 _STYLES = {"ok": "green", "unknown": "cyan", "warning": "yellow", "problem": "bold red"}
 

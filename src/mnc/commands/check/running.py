@@ -13,7 +13,7 @@ from mnc.commands.check.mongo_findings import possible_conflict
 from mnc.config import Settings
 from mnc.config.digests import differing, setting_digests
 from mnc.errors import Reason, StreamMissingError
-from mnc.formatting import format_names
+from mnc.support.formatting import format_names
 from mnc.model import ClusterTime
 from mnc.mongo.checkpoints.conflicts import StreamUser
 from mnc.mongo.checkpoints.heartbeats import ALIVE, NO_STREAM, ConnectorConfig, MongoHeartbeats

@@ -9,7 +9,7 @@ from mnc.config import Settings, find_setting_warnings, settings_in_force
 from mnc.config.idle_settings import idle_settings
 from mnc.config.leaks import Leaks
 from mnc.encode.compiled import missing_encoder
-from mnc.formatting import format_bytes, format_databases, format_names
+from mnc.support.formatting import format_bytes, format_databases, format_names
 
 _SERIES_PER_COLLECTION: Final = 62
 _SCRAPE_BYTES_PER_COLLECTION: Final = 5000

@@ -13,10 +13,10 @@ from typing import Final
 from pymongo.errors import OperationFailure
 
 from mnc.commands.check.finding import Check, Finding
-from mnc.concurrency.fan_out import for_each
+from mnc.support.concurrency.fan_out import for_each
 from mnc.config import Settings
 from mnc.errors import SourceError
-from mnc.formatting import format_bytes, format_names
+from mnc.support.formatting import format_bytes, format_names
 from mnc.model import Namespace
 from mnc.mongo.connection.client import MongoConnection
 from mnc.mongo.connection.failures import DENIED

@@ -14,7 +14,7 @@ from mnc.commands.cli.console import EscapingConsole
 from mnc.commands.cli.options import timeout_option
 from mnc.commands.cli.output import print_json, print_row
 from mnc.config import load_safe_settings
-from mnc.json_text import to_indented_json
+from mnc.support.json_text import to_indented_json
 
 
 @click.command(epilog=SETTINGS_HELP)

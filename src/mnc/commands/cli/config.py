@@ -21,8 +21,8 @@ from mnc.config.load import (
     load_safe_settings,
     settings_in_force,
 )
-from mnc.json_text import to_indented_json
-from mnc.quoting import printable
+from mnc.support.json_text import to_indented_json
+from mnc.support.quoting import printable
 
 
 @click.command(epilog=SETTINGS_HELP)

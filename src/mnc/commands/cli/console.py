@@ -7,7 +7,7 @@ from rich.segment import Segment
 from rich.table import Table
 from rich.text import Text
 
-from mnc.quoting import printable, printable_lines
+from mnc.support.quoting import printable, printable_lines
 
 
 class EscapingConsole(Console):

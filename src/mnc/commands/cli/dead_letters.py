@@ -30,10 +30,10 @@ from mnc.commands.dead_letters.retry import QUERY_CHARS, Retried, find_letters, 
 from mnc.commands.dead_letters.search import batches, location_of, own_letters
 from mnc.encode.dead_letter import ERROR_HEADER
 from mnc.errors import ConfigError, NatsRefusedError
-from mnc.json_text import to_json
+from mnc.support.json_text import to_json
 from mnc.model import Namespace
 from mnc.nats.connection.stream_api import StreamMessage
-from mnc.quoting import printable, shell_word
+from mnc.support.quoting import printable, shell_word
 from mnc.nats.read.event_parsing import (
     ReadSubject,
     id_in_subject,

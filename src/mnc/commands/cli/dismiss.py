@@ -10,7 +10,7 @@ from mnc.commands.cli.collection_arguments import expand_each, named_collections
 from mnc.commands.cli.command_settings import SETTINGS_HELP, command_settings
 from mnc.commands.cli.output import print_json, print_line, tell
 from mnc.config import Settings
-from mnc.json_text import to_json
+from mnc.support.json_text import to_json
 from mnc.model import DISCOVERY_NAME, Namespace
 from mnc.mongo.checkpoints.field_records import MongoFieldRecords, StoredFields
 from mnc.mongo.checkpoints.losses import Loss, MongoLosses

@@ -8,7 +8,7 @@ from collections.abc import Iterable
 
 import click
 
-from mnc.quoting import printable, printable_json
+from mnc.support.quoting import printable, printable_json
 
 
 def print_line(text: str, *, err: bool = False) -> None:

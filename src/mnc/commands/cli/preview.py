@@ -19,7 +19,7 @@ from mnc.config.filter_mistakes import updated_paths
 from mnc.config.leaks import Leaks, unsafe_settings
 from mnc.encode.snapshot import with_token
 from mnc.errors import PositionLostError
-from mnc.json_text import to_json
+from mnc.support.json_text import to_json
 from mnc.lane.encoders import CollectionEncoders
 from mnc.model import ChangeEvent, ClusterTime, EncodedEvent, Namespace, ResumeToken, Snapshot
 from mnc.mongo.changes.change_source import MongoChangeSource

@@ -25,7 +25,7 @@ from mnc.commands.cli.output import print_json, print_line, tell
 from mnc.commands.cli.recipients import name_recipients
 from mnc.config import Settings
 from mnc.errors import CheckpointRefusedError, CheckpointUnavailableError, MncError
-from mnc.json_text import to_json
+from mnc.support.json_text import to_json
 from mnc.model import Namespace, Snapshot
 from mnc.mongo.checkpoints.requests import MongoRequests, RequestState
 from mnc.mongo.connection.client import MongoConnection

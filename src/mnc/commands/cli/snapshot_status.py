@@ -9,7 +9,7 @@ from collections.abc import Iterator, Sequence
 from mnc.commands.cli.output import print_json, print_line, tell
 from mnc.commands.cli.requests import format_progress, open_requests
 from mnc.config import Settings
-from mnc.json_text import to_json
+from mnc.support.json_text import to_json
 from mnc.model import Namespace, Snapshot
 from mnc.mongo.checkpoints.requests import RequestState
 from mnc.position.requests import SnapshotRequest

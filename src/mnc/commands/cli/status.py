@@ -22,7 +22,7 @@ from mnc.commands.cli.status_lines import plain_status, sections
 from mnc.commands.cli.status_terminal import terminal_status
 from mnc.errors import ConfigError, InstanceError
 from mnc.nats_login.tls import client_context
-from mnc.quoting import printable
+from mnc.support.quoting import printable
 from mnc.telemetry.status import Status
 
 _ANSWER_MAX_BYTES = 32 * 1024 * 1024

@@ -9,8 +9,8 @@ from datetime import timedelta
 from typing import NamedTuple
 
 from mnc.commands.cli.event_format import format_lag
-from mnc.formatting import format_bytes, format_duration, format_names
-from mnc.quoting import printable
+from mnc.support.formatting import format_bytes, format_duration, format_names
+from mnc.support.quoting import printable
 from mnc.telemetry.status import (
     ClusterStatus,
     CollectionStatus,

@@ -26,7 +26,7 @@ from mnc.commands.cli.status_lines import (
     worker_section,
 )
 from mnc.problems import Kind
-from mnc.quoting import printable
+from mnc.support.quoting import printable
 from mnc.telemetry.event_rate import rate_in
 from mnc.telemetry.status import ClusterStatus, CollectionStatus, Status
 from mnc.telemetry.troubles import grouped, most_telling, urgency

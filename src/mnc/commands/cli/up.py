@@ -33,7 +33,7 @@ from mnc.commands.embedded.images import keep_images_enabled
 from mnc.commands.embedded.servers import ServerProcess, is_port_taken, start_nats_server
 from mnc.encode.subject import all_events
 from mnc.errors import ConfigError, NatsError
-from mnc.json_text import to_json
+from mnc.support.json_text import to_json
 from mnc.model import Namespace
 from mnc.nats.connection.session import NatsSession
 from mnc.nats.read.tail import StreamFollower

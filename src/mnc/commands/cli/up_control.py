@@ -20,7 +20,7 @@ from mnc.commands.cli.async_output import Output
 from mnc.config import Settings
 from mnc.commands.embedded.reset import reset_servers
 from mnc.errors import MncError
-from mnc.json_text import from_json, to_json
+from mnc.support.json_text import from_json, to_json
 from mnc.mongo.connection.client import MongoConnection
 from mnc.nats.connection.session import NatsSession
 from mnc.service import RunningService, run_service

@@ -16,7 +16,7 @@ from mnc.commands.cli.worker_cut_off import find_cut_off
 from mnc.config import Settings
 from mnc.encode.document_id import ids_written_as
 from mnc.errors import NatsError, NatsRefusedError
-from mnc.formatting import format_names
+from mnc.support.formatting import format_names
 from mnc.model import StreamSeq
 from mnc.nats.connection.stream_api import StreamApi, StreamMessage
 from mnc.nats.markers.event_location import Documents

@@ -14,7 +14,7 @@ from mnc.nats.markers.event_location import (
     database_of,
 )
 from mnc.nats.read.lookup import MessageLookup
-from mnc.quoting import printable
+from mnc.support.quoting import printable
 
 
 async def discard_letters(

@@ -11,7 +11,7 @@ from mnc.nats.connection.stream_api import StreamMessage
 from mnc.nats.markers.event_location import (
     present_key,
 )
-from mnc.quoting import printable
+from mnc.support.quoting import printable
 from mnc.nats.read.event_parsing import (
     ReadSubject,
     document_id_in,

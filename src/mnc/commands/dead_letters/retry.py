@@ -26,7 +26,7 @@ from mnc.nats.markers.event_location import (
     last_event_seqs,
     locate_events,
 )
-from mnc.quoting import collection_argument
+from mnc.support.quoting import collection_argument
 
 _AT_ONCE: Final = 20_000
 """How many dead letters to retry in one request. A request waits up to 3 s for the owner."""

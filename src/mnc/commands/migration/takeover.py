@@ -15,7 +15,7 @@ from mnc.errors import (
     SourceError,
     StreamMissingError,
 )
-from mnc.json_text import from_json
+from mnc.support.json_text import from_json
 from mnc.commands.migration.decision import Decision, KnownPositions, Lost, candidates, decide
 from mnc.model import NO_MESSAGE, Operation, ResumeToken
 from mnc.mongo.changes.change_source import MongoChangeSource

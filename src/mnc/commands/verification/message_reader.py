@@ -25,7 +25,7 @@ from mnc.encode.payload_reference import read_reference
 from mnc.encode.plan import IfAbsent, Plan, Value, to_frames
 from mnc.encode.raw_events import RawEvent, RawEvents
 from mnc.encode.subject import SubjectTemplate
-from mnc.json_text import Object, Raw, field, from_json, reader_of
+from mnc.support.json_text import Object, Raw, field, from_json, reader_of
 from mnc.model import DOCUMENT_OPERATIONS, ChangeEvent
 from mnc.commands.verification.stale_fields import StaleFields
 

@@ -5,7 +5,7 @@ from typing import Final
 
 from mnc.config import CollectionSettings
 from mnc.config.collection import is_within, split_mask
-from mnc.json_text import from_json, to_json
+from mnc.support.json_text import from_json, to_json
 
 _CACHED_PATHS: Final = 4096
 

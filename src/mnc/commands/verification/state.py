@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Any, Final, Literal, NamedTuple, Self
 
 from mnc.errors import ConfigError
-from mnc.json_text import from_json, to_json
+from mnc.support.json_text import from_json, to_json
 from mnc.model import NO_MESSAGE, StreamSeq
 from mnc.commands.verification.message_reader import GONE, Content, Version
 

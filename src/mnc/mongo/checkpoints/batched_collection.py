@@ -12,7 +12,7 @@ from pymongo import DeleteOne, UpdateOne
 from pymongo.collection import Collection as MongoCollection
 from pymongo.errors import BulkWriteError, OperationFailure, PyMongoError
 
-from mnc.concurrency.batched_calls import BatchedCalls
+from mnc.support.concurrency.batched_calls import BatchedCalls
 from mnc.errors import (
     CheckpointError,
 )

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 from pymongo.collection import Collection
 
-from mnc.json_text import from_json, to_json
+from mnc.support.json_text import from_json, to_json
 from mnc.mongo.checkpoints.own_documents import CheckpointDocument, checkpoint_collection
 from mnc.mongo.connection.client import MongoConnection
 

@@ -44,7 +44,7 @@ from mnc.mongo.decode.incremental_decoder import (
     first_element,
     replacements,
 )
-from mnc.runtime_tuning import collector_paused
+from mnc.support.runtime_tuning import collector_paused
 
 Document = dict[str, Any]
 

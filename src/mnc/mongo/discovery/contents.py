@@ -11,7 +11,7 @@ from typing import Final
 
 from pymongo.errors import OperationFailure
 
-from mnc.concurrency.fan_out import for_each
+from mnc.support.concurrency.fan_out import for_each
 from mnc.model import Namespace
 from mnc.mongo.connection.client import Client, MongoConnection
 

@@ -16,7 +16,7 @@ from bson.raw_bson import RawBSONDocument
 from mnc.config import NO_PIPELINE, NO_QUERY, CollectionSettings, parse_query
 from mnc.config.filter_mistakes import rejects_all
 from mnc.errors import Reason
-from mnc.formatting import format_names
+from mnc.support.formatting import format_names
 from mnc.model import DOCUMENT_OPERATIONS, WRITES, Namespace, QueryEvidence
 from mnc.mongo.connection.client import MongoConnection
 from mnc.mongo.filters.expectations import (

@@ -13,7 +13,7 @@ from typing import Final, Literal, NamedTuple, Self
 from mnc.config import CollectionSettings
 from mnc.config.filter_mistakes import HIDING, listed_paths
 from mnc.errors import Reason
-from mnc.quoting import collection_argument
+from mnc.support.quoting import collection_argument
 
 FILTERS: Final = ("MONGO_QUERY", "MONGO_PIPELINE")
 """The settings that choose documents."""

@@ -15,7 +15,7 @@ from dataclasses import dataclass, replace
 from typing import Any, Final, NamedTuple, Self
 
 from mnc.errors import Reason
-from mnc.formatting import format_bytes, format_names
+from mnc.support.formatting import format_bytes, format_names
 from mnc.nats.config.stream_info import StreamConfig
 
 Account = Mapping[str, Any]

@@ -25,7 +25,7 @@ from mnc.nats.config.stream_config import moves
 from mnc.nats.config.stream_info import StreamConfig, StreamInfo, SubjectMapping
 from mnc.position import legacy
 from mnc.position.model import BucketGeneration
-from mnc.quoting import shell_word
+from mnc.support.quoting import shell_word
 
 BOUNDARY_KEYS: Final = {
     "drop": "=gone",

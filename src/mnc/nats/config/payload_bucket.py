@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import Final, Self
 
-from mnc.json_text import from_json
+from mnc.support.json_text import from_json
 from mnc.nats.config.bucket_config import legal_name
 from mnc.nats.config.stream_info import StreamConfig
 

@@ -23,7 +23,7 @@ from nats.nuid import NUID
 
 from mnc.errors import NatsUnavailableError, OutcomeUnknownError
 from mnc.nats.connection.session import NO_RESPONDERS, NatsSession
-from mnc.quoting import shell_word
+from mnc.support.quoting import shell_word
 
 _ALWAYS_ALLOWED_BYTES: Final = 8 * 1024
 

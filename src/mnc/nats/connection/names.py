@@ -1,4 +1,4 @@
-"""Look up the names of NATS servers through `mnc.name_lookup`."""
+"""Look up the names of NATS servers through `mnc.support.name_lookup`."""
 
 import asyncio
 from collections.abc import Sequence
@@ -8,7 +8,7 @@ from urllib.parse import urlsplit
 
 import trio
 
-from mnc import name_lookup
+from mnc.support import name_lookup
 from mnc.nats.connection.newer_pythons import trio_asyncio
 from mnc.nats_login.urls import WEBSOCKET_PORTS, split_nats_login
 

@@ -11,7 +11,7 @@ from typing import Final
 
 import trio
 
-from mnc.backoff import Backoff
+from mnc.support.backoff import Backoff
 from mnc.errors import NatsRefusedError
 from mnc.nats.connection.session import NatsSession
 

@@ -14,7 +14,7 @@ import trio
 
 from mnc.encode.subject import StreamSubjects
 from mnc.errors import NatsError, NatsRefusedError
-from mnc.formatting import format_names
+from mnc.support.formatting import format_names
 from mnc.nats.connection.wire_format import ApiSubjects
 
 _VIOLATION = "nats: Permissions Violation for "

@@ -18,7 +18,7 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Final
 
-from mnc.concurrency.batched_calls import BatchedCalls
+from mnc.support.concurrency.batched_calls import BatchedCalls
 from mnc.encode.subject import StreamSubjects, marker_subject
 from mnc.errors import FenceLostError, NatsRefusedError
 from mnc.model import ALL_DATABASES, NO_MESSAGE, ResumeToken, StreamSeq

@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 from mnc.errors import NatsError, NatsRefusedError, NatsUnavailableError
-from mnc.json_text import to_json
+from mnc.support.json_text import to_json
 from mnc.nats.connection.failures import parse_reply
 from mnc.nats.connection.session import NatsSession
 from mnc.nats.connection.stream_api import REFUSED

@@ -14,8 +14,8 @@ from dataclasses import dataclass
 from typing import Final, Literal
 
 from mnc.errors import NatsError
-from mnc.formatting import format_names
-from mnc.json_text import to_json
+from mnc.support.formatting import format_names
+from mnc.support.json_text import to_json
 from mnc.nats.config.stream_config import moves
 from mnc.nats.config.stream_info import StreamConfig
 from mnc.nats.config.subject_patterns import overlap

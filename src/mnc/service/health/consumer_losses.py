@@ -13,9 +13,9 @@ from typing import Final
 
 from trio_util import AsyncValue
 
-from mnc.concurrency.fan_out import for_each, in_turns
+from mnc.support.concurrency.fan_out import for_each, in_turns
 from mnc.config import Selections, Settings
-from mnc.formatting import format_names
+from mnc.support.formatting import format_names
 from mnc.lifecycle import Lifecycles
 from mnc.model import Namespace
 from mnc.mongo.checkpoints.losses import Loss, MongoLosses

@@ -8,9 +8,9 @@ from typing import Final
 import trio
 from trio_util import AsyncValue
 
-from mnc.concurrency.cached_answer import CachedAnswer
-from mnc.concurrency.fan_out import in_turns
-from mnc.concurrency.ticks import sleep_to_tick
+from mnc.support.concurrency.cached_answer import CachedAnswer
+from mnc.support.concurrency.fan_out import in_turns
+from mnc.support.concurrency.ticks import sleep_to_tick
 from mnc.config import Selections, Settings
 from mnc.encode.subject import decode_name, encode_name
 from mnc.errors import NatsError

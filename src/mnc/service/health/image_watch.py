@@ -18,7 +18,7 @@ from typing import Final
 import structlog
 import trio
 
-from mnc.concurrency.fan_out import in_turns
+from mnc.support.concurrency.fan_out import in_turns
 from mnc.config import Settings
 from mnc.errors import Reason, SourceError
 from mnc.lifecycle import Lifecycle, Lifecycles

@@ -19,7 +19,7 @@ from tests.stage.service.http.serving import (
 )
 from tests.support.http_client import HTTP_OPTIONS
 
-from mnc.concurrency.cached_answer import CachedAnswer
+from mnc.support.concurrency.cached_answer import CachedAnswer
 from mnc.errors import CheckpointUnavailableError
 from mnc.service.http.app import CHECK_DEADLINE_S, ask_servers, build_app, in_pieces
 

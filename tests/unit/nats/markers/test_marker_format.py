@@ -4,7 +4,7 @@ import pytest
 from tests.fakes.values import token
 
 from mnc.errors import NatsRefusedError
-from mnc.json_text import to_json
+from mnc.support.json_text import to_json
 from mnc.nats.connection.stream_api import StreamMessage
 from mnc.nats.markers.marker_format import MarkerContent, StoredMarker
 from mnc.nats.markers.subject_history import SubjectHistory

@@ -10,7 +10,7 @@ from rich.text import Text
 
 from mnc.commands.cli.console import EscapingConsole
 from mnc.commands.cli.output import print_json, print_line, print_row
-from mnc.quoting import collection_argument, shell_word
+from mnc.support.quoting import collection_argument, shell_word
 from mnc.telemetry.logging import configure_logging
 
 _NAMES = [

@@ -8,8 +8,8 @@ import weakref
 
 import pytest
 
-from mnc import runtime_tuning
-from mnc.runtime_tuning import (
+from mnc.support import runtime_tuning
+from mnc.support.runtime_tuning import (
     collect_less_often,
     collector_paused,
     skip_final_collection,
@@ -22,7 +22,7 @@ import sys
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from threading import Barrier, Lock
-from mnc.runtime_tuning import configure_allocator
+from mnc.support.runtime_tuning import configure_allocator
 
 if sys.argv[1] == "bounded":
     configure_allocator()

@@ -6,7 +6,7 @@ from uuid import uuid4
 
 import pytest
 
-from mnc import name_lookup
+from mnc.support import name_lookup
 
 
 @pytest.fixture

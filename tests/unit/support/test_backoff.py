@@ -3,7 +3,7 @@
 import pytest
 from tests.fakes.values import Highest
 
-from mnc.backoff import count_failures, restart_delay_s
+from mnc.support.backoff import count_failures, restart_delay_s
 from mnc.errors import (
     FenceLostError,
     ForeignPositionError,

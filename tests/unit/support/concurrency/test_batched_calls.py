@@ -4,7 +4,7 @@ import pytest
 import trio
 from tests.fakes.virtual_time import virtual_time
 
-from mnc.concurrency.batched_calls import BatchedCalls
+from mnc.support.concurrency.batched_calls import BatchedCalls
 from mnc.errors import CheckpointError
 
 

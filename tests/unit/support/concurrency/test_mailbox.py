@@ -6,7 +6,7 @@ from contextlib import closing
 import pytest
 import trio
 
-from mnc.concurrency.mailbox import Mailbox
+from mnc.support.concurrency.mailbox import Mailbox
 
 
 async def test_items_from_a_thread_arrive_once_and_in_order():
