@@ -19,7 +19,7 @@ _PRINTS = re.compile(
     r"print|(click\.)?(echo|secho|echo_via_pager)|(rich\.)?(console\.)?Console|rich\.print"
     r"|sys\.std(out|err)(\.buffer)?\.write(lines)?"
 )
-_MAY_PRINT = ("cli/output.py", "embedded/")
+_MAY_PRINT = ("commands/cli/output.py", "commands/embedded/")
 """The embedded servers only report on their own programs."""
 
 _OPTIONS = r"( --?[\w-]+([ =][^\s`;,]+)?)*"

@@ -51,7 +51,7 @@ TIMERS = {
     },
     "replicas": {"service.stream_monitor._RESTART_S": 2},
     "requests": {"service.request_polling._INTERVAL_S": 0.5},
-    "retries": {"backoff.RESTART.max_s": 4, "service.kv_buckets._RETRY_PERMANENT_S": 4},
+    "retries": {"support.backoff.RESTART.max_s": 4, "service.kv_buckets._RETRY_PERMANENT_S": 4},
     "markers": {
         "nats.markers.rollup_guard._REST_S": 4,
         "nats.markers.marker_placement._MIN_BUDGET": 9,

@@ -3,6 +3,7 @@
 | Module | Contents |
 | --- | --- |
 | `lookup` | single messages, without their large payloads |
+| `event_parsing` | the event in a message, for people to read |
 | `durable_consumers` | the backlog of users' consumers |
 | `old_backlogs` | whose backlog a shorter maximum age would delete |
 | `oldest_event` | how far retention has got |
