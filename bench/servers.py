@@ -19,7 +19,12 @@ from tests.support.nats_cluster import NODES, NatsCluster
 
 from bench.distance import distant_port
 from bench.processes import CpuMeter
-from mnc.commands.embedded.servers import MongodProcess, NatsServerProcess, start_mongod, start_nats_server
+from mnc.commands.embedded.servers import (
+    MongodProcess,
+    NatsServerProcess,
+    start_mongod,
+    start_nats_server,
+)
 
 STREAM = "bench"
 

@@ -22,8 +22,8 @@ import trio
 
 from bench.figures import print_table
 from bench.processes import cpu_s
-from mnc.config.change_streams import CaptureOptions
 from mnc.commands.embedded.servers import MongodProcess, start_mongod
+from mnc.config.change_streams import CaptureOptions
 from mnc.model import ClusterTime, Namespace
 from mnc.mongo.changes.change_source import MongoChangeSource
 from mnc.mongo.changes.change_stream import MongoChangeStream, StartAt

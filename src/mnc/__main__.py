@@ -2,8 +2,8 @@
 
 import sys
 
-from mnc.support import name_lookup
 from mnc.commands.cli import run
+from mnc.support import name_lookup
 from mnc.support.runtime_tuning import (
     collect_less_often,
     import_structlog_without_rich,

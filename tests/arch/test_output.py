@@ -64,7 +64,7 @@ def _unquoted_arguments(source):
 
 
 def test_cli_output_is_printed_only_through_the_escaping_helpers():
-    """Code must print with `mnc.commands.cli.output`, or `mnc.commands.cli.console.EscapingConsole` for tables."""
+    """Code must print with `cli.output`, or with `cli.console.EscapingConsole` for tables."""
     assert [it for it in _findings(_raw_prints) if not it.startswith(_MAY_PRINT)] == []
 
 

@@ -36,7 +36,7 @@ _TESTS = (
     "tests/integration/clients/test_web_service_examples.py",
     "tests/integration/nats/test_permissions.py",
 )
-"""Paths in the release. A test that calls `mnc.commands.cli.run` would run the release's own code."""
+"""Paths in the release. A test that calls `mnc.cli.run` would run the release's own code."""
 
 _IMPORT_GUARD = """
 if "tests.compatibility.plugin" not in __import__("sys").modules:

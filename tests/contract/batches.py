@@ -2,10 +2,10 @@
 
 from tests.fakes.values import event, token
 
-from mnc.support.json_text import to_json
 from mnc.model import Epoch, ResumeToken, StreamSeq
 from mnc.nats.writers import Batch
 from mnc.position.model import LaneProgress, Marker, Position
+from mnc.support.json_text import to_json
 
 
 def _event(number, *, stream, collection, type_bits):

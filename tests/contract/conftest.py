@@ -17,8 +17,8 @@ from tests.support.selection import parameters_of
 from tests.support.servers import DENYING, OLD_SERVERS, login, set_parameter
 from tests.support.soak import NIGHTLY
 
-from mnc.config.change_streams import CaptureOptions
 from mnc.commands.embedded.servers import start_nats_server
+from mnc.config.change_streams import CaptureOptions
 from mnc.encode.subject import StreamSubjects, SubjectTemplate
 from mnc.mongo.changes.change_source import MongoChangeSource
 from mnc.mongo.connection.client import MongoConnection

@@ -8,8 +8,8 @@ from tests.contract.batches import batch_of, mark_of, marker_of, reached_at
 from tests.fakes.values import token
 
 from mnc.errors import NatsRefusedError
-from mnc.support.json_text import from_json, to_json
 from mnc.nats.markers.position_markers import last_positions
+from mnc.support.json_text import from_json, to_json
 
 _COMMON = "{stream}.{collection}.{operation}.{id}"
 _BY_TENANT = "{stream}.{field:tenant}.{collection}.{id}"

@@ -2,23 +2,21 @@
 
 import asyncio
 
+import mnc_client
 import nats
 import pytest
 import trio
-from nats.aio.msg import Msg
 from nats.js import JetStreamContext
 from nats.js.errors import NotFoundError
 from tests.contract.batches import batch_of, mark_of, marker_of, reached_at
 from tests.contract.streams import JetStreamHarness
 from tests.support.jetstream import ask_jetstream, publish_message
 
-from mnc.encode.headers import decode_headers
+from mnc.commands.migration.takeover import last_published
 from mnc.encode.payload_reference import with_reference
 from mnc.errors import FenceLostError
-from mnc.commands.migration.takeover import last_published
 from mnc.nats.buckets.large_payloads import JetStreamPayloadStore
 from mnc.nats.setup.publishing_mode import PublishingMode
-from mnc.resolve import resolve
 
 _NS = 10**9
 _EXPIRING = {
@@ -136,14 +134,13 @@ async def test_an_expired_large_payload_is_reported_as_not_found_and_can_be_stor
     await bucket.amend({"allow_msg_ttl": True, **_EXPIRING})
     await _wait_for_markers(bucket, 2)
     (event,) = batch_of(jetstream, 1).events
-    referring = with_reference(event.replace(short_payload=b'{"a":1}'), reference)
+    referring = with_reference(event.replace(short_payload=b'{"_id":{"_data":"82AB"}}'), reference)
 
     async def consume():
         client = await nats.connect(jetstream.url)
         try:
-            message = Msg(client, data=referring.payload, headers=decode_headers(referring.headers))
             with pytest.raises(NotFoundError):
-                await resolve(JetStreamContext(client), message)
+                await mnc_client.read(JetStreamContext(client), referring.payload)
         finally:
             await client.close()
 

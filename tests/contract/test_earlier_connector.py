@@ -9,8 +9,8 @@ from bson import ObjectId
 from tests.fakes.values import token
 from tests.support.jetstream import publish_message
 
-from mnc.errors import NatsRefusedError, StreamMissingError
 from mnc.commands.migration.takeover import last_published
+from mnc.errors import NatsRefusedError, StreamMissingError
 from mnc.mongo.checkpoints.other_connector_tokens import EarlierTokens, earlier_tokens
 
 

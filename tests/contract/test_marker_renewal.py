@@ -16,7 +16,6 @@ from tests.support.jetstream import last_of_subject, publish_message, read_messa
 
 from mnc.encode.subject import StreamSubjects
 from mnc.errors import FenceLostError, OutcomeUnknownError
-from mnc.support.json_text import from_json
 from mnc.nats.connection.stream_api import StreamApi
 from mnc.nats.markers import marker_placement
 from mnc.nats.markers.released_markers import ReleasedMarkers
@@ -24,6 +23,7 @@ from mnc.nats.read import distance_estimator
 from mnc.nats.read.lookup import MessageLookup
 from mnc.position.model import Marker, Position
 from mnc.service.stream_upkeep import keep_renewing_markers, keep_renewing_retirement_markers
+from mnc.support.json_text import from_json
 
 pytestmark = [pytest.mark.usefixtures("deadline"), on_fake_server_too]
 

@@ -19,7 +19,6 @@ from trio.to_thread import run_sync
 from mnc.config import NatsSecurity
 from mnc.encode.subject import StreamSubjects, SubjectTemplate
 from mnc.errors import NatsError, PayloadTooLargeError
-from mnc.support.json_text import to_json
 from mnc.model import EncodedEvent, StreamSeq
 from mnc.nats.connection.session import NatsSession
 from mnc.nats.connection.stream_api import StreamApi
@@ -27,6 +26,7 @@ from mnc.nats.read.lookup import MessageLookup, omitted_bytes
 from mnc.nats.read.tail import StreamFollower
 from mnc.nats.writers import Batch
 from mnc.position.model import Marker, Position
+from mnc.support.json_text import to_json
 
 pytestmark = pytest.mark.slow
 

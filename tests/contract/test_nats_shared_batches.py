@@ -19,8 +19,8 @@ from tests.support.servers import login, reload
 from mnc.encode import links
 from mnc.encode.subject import StreamSubjects
 from mnc.errors import FenceLostError, NatsError, NatsRefusedError, StreamFullError
-from mnc.support.json_text import from_json
 from mnc.nats.connection.session import NatsSession
+from mnc.support.json_text import from_json
 
 pytestmark = pytest.mark.usefixtures("deadline")
 

@@ -3,6 +3,7 @@
 import asyncio
 import hashlib
 
+import mnc_client
 import nats
 import pytest
 import trio
@@ -20,7 +21,6 @@ from mnc.nats.config.payload_bucket import Bucket
 from mnc.nats.connection.stream_api import StreamApi
 from mnc.nats.writers import Batch
 from mnc.position.model import Marker, Position
-from mnc.resolve import PayloadMismatchError, resolve
 
 _PAYLOAD = b'{"a":"%b"}' % (b"x" * 1_500_000)
 
@@ -270,6 +270,7 @@ async def test_a_full_payload_bucket_raises_an_error_and_keeps_no_partial_upload
 
 async def _publish_reference(payloads, *, fence=0):
     large = event(1, payload=_PAYLOAD, stream=payloads.harness.name)
+    large = large.replace(short_payload=b'{"_id":{"_data":"82AB"}}')
     referring = with_reference(large, await payloads.store.put(large.message_id, large.payload))
     await payloads.publish(referring, fence=fence)
     return referring
@@ -284,7 +285,8 @@ async def test_the_client_resolves_both_inline_payloads_and_object_store_referen
     async def read(jetstream):
         stream = payloads.harness.name
         subscription = await jetstream.subscribe(f"{stream}.>", ordered_consumer=True)
-        return [await resolve(jetstream, await subscription.next_msg()) for _ in (referring, small)]
+        messages = [await subscription.next_msg() for _ in (referring, small)]
+        return [await mnc_client.read(jetstream, it.data) for it in messages]
 
     assert await payloads.consume(read) == [_PAYLOAD, small.payload]
 
@@ -292,8 +294,7 @@ async def test_the_client_resolves_both_inline_payloads_and_object_store_referen
 async def test_the_client_rejects_a_stored_payload_that_does_not_match_its_reference(payloads):
     """The message of a large event holds the size and SHA-256 of its payload in the object store.
 
-    If the object is overwritten, even with content of the same size, `resolve` raises
-    `PayloadMismatchError`.
+    If the object is overwritten, even with content of the same size, `read` raises an error.
     """
     referring = await _publish_reference(payloads)
     altered = _PAYLOAD.replace(b"a", b"b")
@@ -303,9 +304,9 @@ async def test_the_client_rejects_a_stored_payload_that_does_not_match_its_refer
         async def read(jetstream):
             stream = payloads.harness.name
             subscription = await jetstream.subscribe(f"{stream}.>", ordered_consumer=True)
-            return await resolve(jetstream, await subscription.next_msg())
+            return await mnc_client.read(jetstream, (await subscription.next_msg()).data)
 
-        with pytest.raises(PayloadMismatchError):
+        with pytest.raises(mnc_client.DamagedPayloadError):
             await payloads.consume(read)
 
 

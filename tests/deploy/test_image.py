@@ -14,8 +14,8 @@ from tests.support.http_client import HTTP
 from tests.support.jetstream import last_of_subject
 from tests.support.waiting import wait_until
 
-from mnc.config import Settings
 from mnc.commands.embedded.servers import free_port
+from mnc.config import Settings
 
 # Whichever test comes first may have to build the image.
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200)]

@@ -14,8 +14,8 @@ from tests.support.forked import run_mnc
 from tests.support.missing import require_program, skip_or_fail
 
 from mnc.cluster.storage import Storage
-from mnc.config import Settings, load_settings
 from mnc.commands.embedded.servers import free_port
+from mnc.config import Settings, load_settings
 
 _FOLDER = ROOT / ".systemd"
 _UNIT = (_FOLDER / "mnc.service").read_text()

@@ -13,7 +13,6 @@ from tests.support.exercised_metrics import exercised_metrics
 from tests.support.exposed import exposed
 
 import mnc
-from mnc import resolve
 from mnc.commands.cli import main
 from mnc.config import setting_descriptions, toml_schema
 from mnc.encode.document_id import decode_document_id
@@ -37,8 +36,7 @@ def declared_interface():
     _add_metrics(interface)
     for path in Path(mnc.__file__).parent.rglob("*.py"):
         _add_log_events(interface, path.read_text())
-    interface.add(f"import mnc.resolve.{resolve.PayloadMismatchError.__name__}")
-    for function in (resolve.resolve, decode_name, decode_document_id):  # the manual names these
+    for function in (decode_name, decode_document_id):  # the manual names these
         for name, parameter in inspect.signature(function).parameters.items():
             item = f"import {function.__module__}.{function.__name__}({name})"
             interface.add(item, parameter.kind.description)

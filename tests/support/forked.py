@@ -39,10 +39,12 @@ _PIDFD_OPEN = 434
 _SET_CHILD_SUBREAPER = 36
 """An option of prctl, from linux/prctl.h."""
 
+_COMMANDS = ("serve", "check", "pause", "status", "tail", "verify")
+
 _IMPORTED = {
     "mnc": (
         *("mnc.__main__", "mnc.service.cluster_member"),
-        *(f"mnc.commands.cli.{name}" for name in ("serve", "check", "pause", "status", "tail", "verify")),
+        *(f"mnc.commands.cli.{name}" for name in _COMMANDS),
     ),
     "python": ("nats", "psycopg", "wsproto"),
 }

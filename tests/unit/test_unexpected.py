@@ -8,8 +8,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from tests.fakes.values import Highest
 
-from mnc.support.backoff import Backoff
 from mnc.errors import NatsUnavailableError, Recovery, UnexpectedError, isolated, traceback_of
+from mnc.support.backoff import Backoff
 
 _AWAY = NatsUnavailableError("away")
 

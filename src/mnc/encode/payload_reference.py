@@ -2,7 +2,7 @@
 
 The full payload goes to JetStream's object store. The message in the stream has an abridged
 payload, which names the operation and the document, and whose field `payload` refers to the object.
-Python consumers call `mnc.resolve.resolve` to get the full payload; see docs/messages.md.
+The clients fetch the full payload; see docs/messages.md.
 """
 
 import hashlib
@@ -11,8 +11,8 @@ from dataclasses import asdict, dataclass
 from typing import Final
 
 from mnc.encode.headers import encode_headers, labelled_as_json
-from mnc.support.json_text import from_json, to_json
 from mnc.model import EncodedEvent
+from mnc.support.json_text import from_json, to_json
 
 PAYLOAD_HEADER: Final = "Mnc-Payload"
 _IN_OBJECT_STORE: Final = "object-store"

@@ -30,8 +30,8 @@ from mnc.encode.bson_json import (
 )
 from mnc.encode.field_paths import value_at
 from mnc.encode.plan import EMPTY, NOW, Form, Frame, IfAbsent, Style, Value, to_frames
-from mnc.support.json_text import Raw, to_json
 from mnc.model import DOCUMENT_OPERATIONS, ChangeEvent, PayloadForm, ResumeToken
+from mnc.support.json_text import Raw, to_json
 
 VALUE: Final = "field:"
 """The prefix of the format `field:PATH`, whose payload is the value of one field."""

@@ -9,9 +9,9 @@ relies on its presence in the changes that are published during a snapshot.
 
 from typing import Final
 
-from mnc.support.json_text import Raw, to_json
 from mnc.model import Backfill, EncodedEvent, Rewind, Snapshot
 from mnc.position.format import write_backfill
+from mnc.support.json_text import Raw, to_json
 
 SNAPSHOT_HEADER: Final = "Mnc-Snapshot"
 REWIND_HEADER: Final = "Mnc-Rewind"

@@ -10,7 +10,6 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
 
-from mnc.support.concurrency.cached_answer import CachedAnswer
 from mnc.config.change_streams import CaptureOptions
 from mnc.encode.subject import decode_name
 from mnc.errors import (
@@ -26,6 +25,7 @@ from mnc.mongo.checkpoints.checkpoint_store import MongoCheckpointStore
 from mnc.nats.stream import JetStream
 from mnc.position import foreign
 from mnc.position.model import Marker, SavedCheckpoint
+from mnc.support.concurrency.cached_answer import CachedAnswer
 
 _REUSE_S: Final = 2.0
 """How long the verdict against a MongoDB is reused. `mnc forget` can change it."""

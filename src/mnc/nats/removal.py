@@ -18,10 +18,8 @@ from collections.abc import Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from functools import partial
 
-from mnc.support.concurrency.fan_out import for_each
 from mnc.encode.subject import dead_letter_subject
 from mnc.errors import NatsRefusedError, NatsUnavailableError, OutcomeUnknownError
-from mnc.support.formatting import format_version
 from mnc.model import StreamSeq
 from mnc.nats.config.stream_config import SAFE_PURGES, has_safe_purges
 from mnc.nats.config.subject_patterns import covers, overlap
@@ -29,6 +27,8 @@ from mnc.nats.connection.stream_api import StreamApi
 from mnc.nats.read.durable_consumers import ConsumerLister, ListedConsumer
 from mnc.nats.read.lookup import MessageLookup
 from mnc.nats.setup.server_versions import all_have
+from mnc.support.concurrency.fan_out import for_each
+from mnc.support.formatting import format_version
 
 
 async def remove(

@@ -16,14 +16,14 @@ from typing import Final
 
 import trio
 
-from mnc.support.concurrency.fan_out import QUICK_ITEMS, in_turns
-from mnc.support.concurrency.rerun import run_with_each
 from mnc.errors import CheckpointError
 from mnc.lane.lane import Lane
 from mnc.model import ClusterTime
 from mnc.position.model import Extension
 from mnc.service.ownership import Ownership
 from mnc.service.supervisor import Supervisor
+from mnc.support.concurrency.fan_out import QUICK_ITEMS, in_turns
+from mnc.support.concurrency.rerun import run_with_each
 
 _SHORTEST_PAUSE_S: Final = 0.004
 """After that, the pause between two passes is a tenth of the barrier's age."""

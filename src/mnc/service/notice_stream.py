@@ -16,13 +16,13 @@ from mnc.errors import (
     OutcomeUnknownError,
     StreamMissingError,
 )
-from mnc.support.json_text import to_json
 from mnc.model import Namespace
 from mnc.nats.config.stream_config import NOTICES_BYTES, NOTICES_DESCRIPTION, notice_stream
 from mnc.nats.config.stream_info import StreamConfig
 from mnc.nats.connection.session import NatsSession
 from mnc.nats.connection.stream_api import StreamApi
 from mnc.problems import Kind
+from mnc.support.json_text import to_json
 
 
 @dataclass(frozen=True, slots=True)

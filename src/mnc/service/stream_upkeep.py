@@ -11,11 +11,11 @@ from typing import Final
 import structlog
 import trio
 
-from mnc.support.concurrency.ticks import sleep_to_tick
 from mnc.errors import NatsError, NatsUnavailableError, StreamMissingError
 from mnc.nats.buckets.large_payloads import MAX_REMOVED, JetStreamPayloadStore
 from mnc.nats.markers.released_markers import ReleasedMarkers
 from mnc.nats.stream import JetStream
+from mnc.support.concurrency.ticks import sleep_to_tick
 
 _CHECK_EVERY_S: Final = 10.0
 

@@ -22,8 +22,8 @@ from mnc.errors import CheckpointError, NatsError
 from mnc.mongo.checkpoints.workers import Configs, KnownWorkers, MongoWorkers
 from mnc.nats.config.stream_info import StreamInfo
 from mnc.nats.connection.stream_api import StreamApi
-from mnc.support.quoting import shell_word
 from mnc.service.health.consumer_watch import ConsumerWatch
+from mnc.support.quoting import shell_word
 from mnc.workers import requests
 from mnc.workers.layout import is_worker, possible_workers, remembered_config, restored_configs
 

@@ -31,8 +31,8 @@ from urllib3.util import ssl_
 
 from mnc import __version__
 from mnc.errors import MncError
-from mnc.support.formatting import format_names
 from mnc.model import EncodedEvent, Namespace
+from mnc.support.formatting import format_names
 from mnc.telemetry.tracing import Tracing
 
 _REPEATING = ("opentelemetry.exporter", "opentelemetry.sdk._shared_internal")

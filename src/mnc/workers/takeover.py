@@ -21,10 +21,10 @@ from typing import Final
 import trio
 
 from mnc.errors import NatsError, NatsRefusedError
-from mnc.support.formatting import format_duration
 from mnc.nats.connection.stream_api import StreamApi
 from mnc.nats.read.durable_consumers import ListedConsumer
 from mnc.nats.read.pull import delivered_message, pull
+from mnc.support.formatting import format_duration
 from mnc.workers import requests
 from mnc.workers.layout import (
     UNTIL_REPLACED_S,

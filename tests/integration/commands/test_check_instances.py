@@ -7,8 +7,8 @@ from tests.integration.instances import Instance
 from tests.support.cluster import SIZE
 from tests.support.servers import login
 
-from mnc.commands.check.cluster import check_instances
 from mnc.cluster.messages import Stamp, scope
+from mnc.commands.check.cluster import check_instances
 from mnc.nats.connection.session import NatsSession
 from mnc.raft import NodeId
 

@@ -15,7 +15,6 @@ import trio
 from tests.fakes.values import worker_status
 from tests.stage.service.http.serving import FakeProbes, admin, collection, start_server, stuck
 
-from mnc.support.concurrency.cached_answer import CachedAnswer
 from mnc.errors import (
     NatsUnavailableError,
     PositionLostError,
@@ -24,6 +23,7 @@ from mnc.errors import (
 from mnc.problems import Kind, Problem
 from mnc.service.http.app import build_app
 from mnc.service.http.latest_events import StoredEvent
+from mnc.support.concurrency.cached_answer import CachedAnswer
 from mnc.telemetry.event_rate import Recent
 from mnc.telemetry.status import as_trouble
 

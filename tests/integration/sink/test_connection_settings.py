@@ -12,8 +12,8 @@ from mnc_postgres.options import parse
 from tests.support.credentials import Authority, UserKey
 from tests.support.http_client import HTTP
 
-from mnc.config import load_settings
 from mnc.commands.embedded.servers import free_port, start_nats_server
+from mnc.config import load_settings
 from mnc.errors import ConfigError
 from mnc.nats.connection.session import NatsSession
 

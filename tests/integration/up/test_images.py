@@ -8,8 +8,8 @@ from pymongo import MongoClient
 from structlog.testing import capture_logs
 from tests.support.waiting import wait_until
 
-from mnc.config import load_settings
 from mnc.commands.embedded.images import keep_images_enabled
+from mnc.config import load_settings
 
 
 async def test_existing_new_renamed_and_recreated_collections_get_their_images(mongod, tmp_path):

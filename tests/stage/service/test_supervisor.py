@@ -12,7 +12,6 @@ from tests.fakes.values import ns
 from tests.fakes.virtual_time import virtual_time
 from tests.stage.process import OWN_STREAM, Process, World
 
-from mnc.support.concurrency.fan_out import _AT_ONCE
 from mnc.config.change_streams import CaptureOptions
 from mnc.errors import (
     CheckpointUnavailableError,
@@ -26,6 +25,7 @@ from mnc.errors import (
 from mnc.lifecycle import Capturing, Restarting, Starting, Stopped
 from mnc.nats.writers import Batch
 from mnc.position.model import Marker, Position
+from mnc.support.concurrency.fan_out import _AT_ONCE
 
 _NAMES = ("users", "movies", "orders")
 _AWAY = SourceUnavailableError("away")

@@ -14,10 +14,10 @@ from tests.stage.simulation.world import Instance, Setup
 from tests.stage.single_instance import SingleInstance, watching
 from trio_util import run_and_cancelling
 
-from mnc.support.concurrency.fan_out import for_each
 from mnc.errors import NatsRefusedError
 from mnc.model import ClusterTime
 from mnc.problems import Kind
+from mnc.support.concurrency.fan_out import for_each
 
 _GLOB = "database test"
 

@@ -11,9 +11,9 @@ from tests.fakes.values import ns, why_unready
 from tests.fakes.virtual_time import virtual_time
 from tests.stage.process import Process, World
 
-from mnc.support.backoff import keep_running
 from mnc.lifecycle import Capturing
 from mnc.nats.writers import CollectionWriter
+from mnc.support.backoff import keep_running
 
 pytestmark = pytest.mark.usefixtures("injected_bugs")
 

@@ -19,8 +19,8 @@ from mnc.cluster.messages import (
     encode_payload,
     scope,
 )
-from mnc.support.json_text import from_json, to_json
 from mnc.raft import Configuration, NoOp
+from mnc.support.json_text import from_json, to_json
 
 _RELEASED = Path(__file__).with_name("messages_of_last_release.json")
 """A message of each kind, written by that release's encoder."""

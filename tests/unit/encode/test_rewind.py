@@ -4,9 +4,9 @@ from tests.fakes.values import event, events, token
 
 from mnc.encode.progress_header import with_progress
 from mnc.encode.rewind import rewound
-from mnc.support.json_text import to_json
 from mnc.model import Rewind, Snapshot
 from mnc.position.format import write_backfill
+from mnc.support.json_text import to_json
 
 _REWIND = Rewind(since=token(4), replayed=token(1), events=7, request=3)
 

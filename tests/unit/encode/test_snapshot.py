@@ -10,9 +10,9 @@ from mnc.encode.defects import Defect
 from mnc.encode.headers import decode_headers
 from mnc.encode.progress_header import SNAPSHOT_HEADER
 from mnc.encode.snapshot import Document, as_change_event, encode_documents
-from mnc.support.json_text import from_json, to_json
 from mnc.model import TOKEN_LIMIT, ResumeToken, Snapshot
 from mnc.position.format import write_backfill
+from mnc.support.json_text import from_json, to_json
 
 _SNAPSHOT = Snapshot(token(1), documents=10, after="0", documents_per_s=5, request=3, until="z")
 

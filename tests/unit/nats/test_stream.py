@@ -12,7 +12,6 @@ from tests.fakes.stream_info import reply_with
 
 from mnc.encode.subject import StreamSubjects
 from mnc.errors import NatsError, NatsUnavailableError, OutcomeUnknownError, StreamFullError
-from mnc.support.json_text import to_json
 from mnc.model import StreamSeq
 from mnc.nats.connection.client import PatchedClient
 from mnc.nats.connection.failures import WRONG_STREAM
@@ -20,6 +19,7 @@ from mnc.nats.connection.stream_api import StreamApi
 from mnc.nats.connection.subscriptions import SizedMsg
 from mnc.nats.read.tail import StreamFollower
 from mnc.nats.stream import JetStream
+from mnc.support.json_text import to_json
 
 
 class _Session:

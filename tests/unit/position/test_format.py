@@ -6,7 +6,6 @@ import bson
 import pytest
 from bson import Timestamp
 
-from mnc.support.json_text import from_json, to_json
 from mnc.model import UNKNOWN_QUERY, ClusterTime, ResumeToken, Snapshot
 from mnc.position.format import read_checkpoint, read_marker, write_checkpoint, write_marker
 from mnc.position.legacy import CheckpointWithoutRecord
@@ -19,6 +18,7 @@ from mnc.position.model import (
     SavedCheckpoint,
     StreamPosition,
 )
+from mnc.support.json_text import from_json, to_json
 
 _EVENT = ResumeToken("826553F100000000012B022C0100006E04", b"\x82")
 _AT_3, _AT_7, _AT_9 = map(ResumeToken.before, (3, 7, 9))

@@ -3,7 +3,6 @@
 import pytest
 from tests.fakes.values import Highest
 
-from mnc.support.backoff import count_failures, restart_delay_s
 from mnc.errors import (
     FenceLostError,
     ForeignPositionError,
@@ -13,6 +12,7 @@ from mnc.errors import (
     StreamFullError,
     UnexpectedError,
 )
+from mnc.support.backoff import count_failures, restart_delay_s
 
 
 @pytest.mark.parametrize(

@@ -2,9 +2,9 @@
 
 import trio
 
-from mnc.commands.check.finding import Check, Finding
 from mnc.cluster import messages
 from mnc.cluster.messages import Stamp
+from mnc.commands.check.finding import Check, Finding
 from mnc.nats.connection.session import NatsSession
 from mnc.nats.connection.subscriptions import Msg
 from mnc.problems import Kind

@@ -20,7 +20,6 @@ from mnc.config.filter_mistakes import (
 )
 from mnc.config.selection import is_glob
 from mnc.errors import CheckpointError, Reason
-from mnc.support.formatting import format_names
 from mnc.model import Namespace, QueryEvidence
 from mnc.mongo.checkpoints.field_records import MongoFieldRecords, StoredFields
 from mnc.mongo.connection.client import MongoConnection
@@ -33,6 +32,7 @@ from mnc.mongo.filters.probes import (
 )
 from mnc.mongo.filters.record import FILTERS, Report, fingerprint, is_dismissed
 from mnc.problems import Kind
+from mnc.support.formatting import format_names
 
 _MAX_PROBED: Final = 100
 """How many collections with the same settings are probed. The service probes all of them."""

@@ -8,12 +8,12 @@ from mnc.commands.check.finding import Check, Finding
 from mnc.config import Settings
 from mnc.config.leaks import Leaks
 from mnc.errors import ShardKeyExposedError, SourceError
-from mnc.support.formatting import format_names
 from mnc.lane.encoders import hidden_fields
 from mnc.model import Namespace
 from mnc.mongo.connection.client import MongoConnection
 from mnc.mongo.connection.failures import DENIED
 from mnc.problems import Kind
+from mnc.support.formatting import format_names
 
 LEAKS = Check("MongoDB", "leaks")
 

@@ -21,11 +21,9 @@ from pymongo.read_preferences import ReadPreference
 
 from mnc.commands.check import mongo_findings as findings
 from mnc.commands.check.finding import Check, Finding
-from mnc.support.concurrency.fan_out import for_each
 from mnc.config import Settings
 from mnc.config.change_streams import CaptureOptions, change_stream_needs
 from mnc.errors import CheckpointError, SourceError, SourceRefusedError, SourceUnavailableError
-from mnc.support.formatting import format_duration
 from mnc.model import ALL_DATABASES, ClusterTime, Namespace, ResumeToken
 from mnc.mongo.changes.change_source import MongoChangeSource
 from mnc.mongo.changes.change_stream import MongoChangeStream, StartAt
@@ -43,6 +41,8 @@ from mnc.mongo.filters.probes import have_images, image_retention_s
 from mnc.mongo.oplog.growth import OplogGrowth
 from mnc.position.model import SavedCheckpoint
 from mnc.problems import Kind
+from mnc.support.concurrency.fan_out import for_each
+from mnc.support.formatting import format_duration
 
 _T = TypeVar("_T")
 _Document = dict[str, Any]

@@ -12,6 +12,9 @@ from mnc.commands.check.finding import Check, Finding
 from mnc.config import Settings, SuspiciousEntry
 from mnc.config.change_streams import ChangeStreamNeeds
 from mnc.errors import Reason, SourceError, SourceLimitError
+from mnc.model import ClusterTime, Namespace
+from mnc.mongo.filters.images import NOT_PERMITTED, effect_of_missing_images, how_to_enable
+from mnc.problems import Kind, kind_of
 from mnc.support.formatting import (
     format_bytes,
     format_databases,
@@ -19,9 +22,6 @@ from mnc.support.formatting import (
     format_names,
     format_version,
 )
-from mnc.model import ClusterTime, Namespace
-from mnc.mongo.filters.images import NOT_PERMITTED, effect_of_missing_images, how_to_enable
-from mnc.problems import Kind, kind_of
 
 _TESTED_VERSION = (6, 0)
 """The oldest version that the tests run on. The driver also supports 4.4."""

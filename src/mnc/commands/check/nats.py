@@ -23,8 +23,6 @@ from mnc.errors import (
     Reason,
     StreamMissingError,
 )
-from mnc.support.formatting import format_names
-from mnc.support.json_text import to_json
 from mnc.model import Namespace
 from mnc.nats.config import retention, stream_config
 from mnc.nats.config.account import SIZE_DEMANDED, NewStream, Quota
@@ -79,6 +77,8 @@ from mnc.nats.setup.survey import Survey
 from mnc.nats_login.urls import WEBSOCKET_PORTS
 from mnc.position.model import BucketGeneration, StreamPosition
 from mnc.problems import Kind
+from mnc.support.formatting import format_names
+from mnc.support.json_text import to_json
 from mnc.workers.cut_off import CutOffSearch, StreamRecord
 
 Markers = Mapping[Namespace, StreamPosition | NatsError]

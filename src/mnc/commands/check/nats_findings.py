@@ -9,7 +9,6 @@ from typing import assert_never
 from mnc.commands.check.finding import Check, Finding, Level
 from mnc.config import OversizePolicy
 from mnc.errors import NatsError
-from mnc.support.formatting import format_bytes, format_duration, format_names, format_version
 from mnc.nats.config import stream_config, stream_usage
 from mnc.nats.config.account import Account, NewStream, Quota, shortages
 from mnc.nats.config.bucket_config import WantedBucket, takeover
@@ -24,6 +23,7 @@ from mnc.nats.config.stream_config import (
 from mnc.nats.config.stream_info import StreamConfig, StreamInfo
 from mnc.nats.setup.stream_plan import SendPath, StreamPlan
 from mnc.problems import Kind
+from mnc.support.formatting import format_bytes, format_duration, format_names, format_version
 from mnc.support.quoting import shell_word
 from mnc.telemetry.status import StreamStatus
 

@@ -11,13 +11,13 @@ import trio
 
 from mnc.commands.check.deadline import Omissions
 from mnc.commands.check.finding import Check
-from mnc.support.concurrency.fan_out import for_each
 from mnc.errors import NatsError, NatsRefusedError, OutcomeUnknownError
-from mnc.support.json_text import from_json
 from mnc.nats.config.permissions import USER_INFO
 from mnc.nats.connection.failures import parse_reply, raise_error
 from mnc.nats.connection.session import NatsSession
 from mnc.nats.connection.subscriptions import Msg
+from mnc.support.concurrency.fan_out import for_each
+from mnc.support.json_text import from_json
 
 Answer = dict[str, Any]
 

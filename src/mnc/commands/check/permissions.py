@@ -3,7 +3,6 @@
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 
 from mnc.commands.check.finding import Check, Finding
-from mnc.support.formatting import format_names
 from mnc.nats.config.permissions import (
     USER_INFO,
     Need,
@@ -13,6 +12,7 @@ from mnc.nats.config.permissions import (
 )
 from mnc.nats.config.subject_patterns import common, covers
 from mnc.problems import Kind
+from mnc.support.formatting import format_names
 
 Rules = Mapping[str, Iterable[str]]
 """A user's `allow` and `deny` lists for one action."""

@@ -11,7 +11,6 @@ from mnc.commands.check.mongo import KnownPositions
 from mnc.commands.check.nats import Markers
 from mnc.config import Settings
 from mnc.errors import CheckpointError, MncError, NatsError, NatsRefusedError, Recovery
-from mnc.support.formatting import format_duration, format_names
 from mnc.lane import ROUND_S
 from mnc.model import ClusterTime, LostHistory, Namespace
 from mnc.mongo.changes.change_stream import is_in_future
@@ -27,6 +26,7 @@ from mnc.position.foreign import (
 from mnc.position.model import SavedCheckpoint, StreamPosition
 from mnc.position.resume import resume_from
 from mnc.problems import Kind
+from mnc.support.formatting import format_duration, format_names
 from mnc.support.quoting import collection_argument
 
 _CHECK_URI = "check that MONGO_URI names the cluster whose events are in NATS_STREAM_NAME"

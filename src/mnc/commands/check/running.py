@@ -13,7 +13,6 @@ from mnc.commands.check.mongo_findings import possible_conflict
 from mnc.config import Settings
 from mnc.config.digests import differing, setting_digests
 from mnc.errors import Reason, StreamMissingError
-from mnc.support.formatting import format_names
 from mnc.model import ClusterTime
 from mnc.mongo.checkpoints.conflicts import StreamUser
 from mnc.mongo.checkpoints.heartbeats import ALIVE, NO_STREAM, ConnectorConfig, MongoHeartbeats
@@ -23,6 +22,7 @@ from mnc.mongo.connection.client import MongoConnection
 from mnc.nats.connection.session import NatsSession
 from mnc.nats.connection.stream_api import StreamApi
 from mnc.problems import Kind
+from mnc.support.formatting import format_names
 
 
 async def loss_findings(mongo: MongoConnection, settings: Settings) -> Sequence[Finding]:

@@ -9,6 +9,7 @@ from typing import get_args
 import trio
 from pymongo.errors import PyMongoError
 
+from mnc.cluster.messages import Stamp, scope
 from mnc.commands.check.cluster import check_instances
 from mnc.commands.check.deadline import Omissions
 from mnc.commands.check.filters import check_filters
@@ -20,7 +21,6 @@ from mnc.commands.check.positions import oldest_position, position_findings
 from mnc.commands.check.running import conflict_findings, instance_findings, loss_findings
 from mnc.commands.check.settings import metrics_findings
 from mnc.commands.check.subject_memory import SubjectMemory
-from mnc.cluster.messages import Stamp, scope
 from mnc.config import Settings
 from mnc.model import ClusterTime, Namespace
 from mnc.mongo.changes.change_source import MongoChangeSource

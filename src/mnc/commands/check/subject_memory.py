@@ -13,14 +13,14 @@ from typing import Final
 from pymongo.errors import OperationFailure
 
 from mnc.commands.check.finding import Check, Finding
-from mnc.support.concurrency.fan_out import for_each
 from mnc.config import Settings
 from mnc.errors import SourceError
-from mnc.support.formatting import format_bytes, format_names
 from mnc.model import Namespace
 from mnc.mongo.connection.client import MongoConnection
 from mnc.mongo.connection.failures import DENIED
 from mnc.mongo.documents.chunks import replaced_among
+from mnc.support.concurrency.fan_out import for_each
+from mnc.support.formatting import format_bytes, format_names
 
 _BYTES_PER_SUBJECT: Final = (240, 680)
 """The range that was measured on nats-server 2.15, as in docs/performance.md."""

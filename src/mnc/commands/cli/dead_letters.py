@@ -22,24 +22,24 @@ from mnc.commands.cli.nats_connection import connected_stream
 from mnc.commands.cli.options import collection_option, timeout_option
 from mnc.commands.cli.output import print_json, print_line, print_row, tell
 from mnc.commands.cli.requests import Request, carry_out
-from mnc.config import Settings
-from mnc.config.selection import is_glob
 from mnc.commands.dead_letters.discard import discard_letters
 from mnc.commands.dead_letters.letter import id_of, shown_key
 from mnc.commands.dead_letters.retry import QUERY_CHARS, Retried, find_letters, retry_all
 from mnc.commands.dead_letters.search import batches, location_of, own_letters
+from mnc.config import Settings
+from mnc.config.selection import is_glob
 from mnc.encode.dead_letter import ERROR_HEADER
 from mnc.errors import ConfigError, NatsRefusedError
-from mnc.support.json_text import to_json
 from mnc.model import Namespace
 from mnc.nats.connection.stream_api import StreamMessage
-from mnc.support.quoting import printable, shell_word
 from mnc.nats.read.event_parsing import (
     ReadSubject,
     id_in_subject,
     read_event,
     readable_id,
 )
+from mnc.support.json_text import to_json
+from mnc.support.quoting import printable, shell_word
 
 _COLUMNS = ("seq", "time", "collection", "id", "cause", "explanation")
 _collection_option = collection_option("Only the dead letters of this collection.")

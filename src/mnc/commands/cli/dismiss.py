@@ -10,13 +10,13 @@ from mnc.commands.cli.collection_arguments import expand_each, named_collections
 from mnc.commands.cli.command_settings import SETTINGS_HELP, command_settings
 from mnc.commands.cli.output import print_json, print_line, tell
 from mnc.config import Settings
-from mnc.support.json_text import to_json
 from mnc.model import DISCOVERY_NAME, Namespace
 from mnc.mongo.checkpoints.field_records import MongoFieldRecords, StoredFields
 from mnc.mongo.checkpoints.losses import Loss, MongoLosses
 from mnc.mongo.connection.client import MongoConnection
 from mnc.mongo.filters.record import FieldKey
 from mnc.problems import Kind
+from mnc.support.json_text import to_json
 
 
 @click.command(epilog=SETTINGS_HELP)

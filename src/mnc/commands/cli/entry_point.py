@@ -75,7 +75,9 @@ class _Commands(click.Group):
             return None
         name = cmd_name.replace("-", "_")
         module = "pause" if name == "resume" else name
-        command: click.Command = getattr(importlib.import_module(f"mnc.commands.cli.{module}"), name)
+        command: click.Command = getattr(
+            importlib.import_module(f"mnc.commands.cli.{module}"), name
+        )
         return command
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:  # noqa: ARG002 click's signature

@@ -8,9 +8,9 @@ from rich.padding import Padding
 from rich.table import Table
 from rich.text import Text
 
+from mnc.nats.read.event_parsing import UNKNOWN, ShownEvent, as_mapping
 from mnc.support.json_text import to_json
 from mnc.support.quoting import printable_json
-from mnc.nats.read.event_parsing import UNKNOWN, ShownEvent, as_mapping
 
 _LONG_LAG_S = 10.0
 

@@ -9,13 +9,13 @@ from mnc.commands.cli.command_settings import SETTINGS_HELP, command_settings
 from mnc.commands.cli.nats_connection import connected_stream
 from mnc.commands.cli.options import timeout_option
 from mnc.commands.cli.output import print_line, print_row
+from mnc.commands.migration.decision import Decision
+from mnc.commands.migration.differences import differences
+from mnc.commands.migration.takeover import migrate_positions
 from mnc.config import Settings
 from mnc.errors import (
     ConfigError,
 )
-from mnc.commands.migration.decision import Decision
-from mnc.commands.migration.differences import differences
-from mnc.commands.migration.takeover import migrate_positions
 from mnc.mongo.connection.client import MongoConnection
 
 _EXIT_REFUSED = 2

@@ -4,7 +4,13 @@ import click
 
 from mnc.commands.cli.command_settings import SETTINGS_HELP
 from mnc.commands.cli.output import tell
-from mnc.commands.cli.requests import Request, collections_argument, json_option, no_wait_option, submit
+from mnc.commands.cli.requests import (
+    Request,
+    collections_argument,
+    json_option,
+    no_wait_option,
+    submit,
+)
 from mnc.errors import CheckpointRefusedError
 from mnc.model import Namespace
 from mnc.mongo.checkpoints.requests import MongoRequests, RequestState

@@ -19,7 +19,6 @@ from mnc.config.filter_mistakes import updated_paths
 from mnc.config.leaks import Leaks, unsafe_settings
 from mnc.encode.snapshot import with_token
 from mnc.errors import PositionLostError
-from mnc.support.json_text import to_json
 from mnc.lane.encoders import CollectionEncoders
 from mnc.model import ChangeEvent, ClusterTime, EncodedEvent, Namespace, ResumeToken, Snapshot
 from mnc.mongo.changes.change_source import MongoChangeSource
@@ -31,6 +30,7 @@ from mnc.mongo.documents.chunks import MongoDocuments
 from mnc.mongo.filters.probes import find_absent_paths, find_setting_mistakes
 from mnc.nats.connection.wire_format import event_headers
 from mnc.nats.read.event_parsing import parsed
+from mnc.support.json_text import to_json
 
 _BEFORE_ALL: Final = ResumeToken.before(0)
 """A token that sorts before those of all events."""

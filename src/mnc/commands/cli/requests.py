@@ -25,10 +25,10 @@ from mnc.commands.cli.output import print_json, print_line, tell
 from mnc.commands.cli.recipients import name_recipients
 from mnc.config import Settings
 from mnc.errors import CheckpointRefusedError, CheckpointUnavailableError, MncError
-from mnc.support.json_text import to_json
 from mnc.model import Namespace, Snapshot
 from mnc.mongo.checkpoints.requests import MongoRequests, RequestState
 from mnc.mongo.connection.client import MongoConnection
+from mnc.support.json_text import to_json
 
 _SHORTEST_POLL_S, _LONGEST_POLL_S = 0.03, 0.5
 """Within these bounds, the pause between two polls is a tenth of the time that has passed."""

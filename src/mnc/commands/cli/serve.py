@@ -15,8 +15,8 @@ from mnc.config import (
     load_safe_settings,
     setting_descriptions,
 )
-from mnc.support.runtime_tuning import configure_allocator, switch_threads_often
 from mnc.service import SettingsFile, run_service
+from mnc.support.runtime_tuning import configure_allocator, switch_threads_often
 from mnc.telemetry.log_writer import written_in_thread
 from mnc.telemetry.logging import configure_logging, log_stray_errors
 

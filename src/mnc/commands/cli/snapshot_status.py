@@ -9,10 +9,10 @@ from collections.abc import Iterator, Sequence
 from mnc.commands.cli.output import print_json, print_line, tell
 from mnc.commands.cli.requests import format_progress, open_requests
 from mnc.config import Settings
-from mnc.support.json_text import to_json
 from mnc.model import Namespace, Snapshot
 from mnc.mongo.checkpoints.requests import RequestState
 from mnc.position.requests import SnapshotRequest
+from mnc.support.json_text import to_json
 
 
 async def show_status(settings: Settings, namespaces: Sequence[Namespace], as_json: bool) -> None:

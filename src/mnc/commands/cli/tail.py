@@ -17,6 +17,8 @@ from mnc.commands.cli.nats_connection import connected_stream
 from mnc.commands.cli.options import collection_option
 from mnc.commands.cli.output import tell
 from mnc.commands.cli.signals import run_until_signal
+from mnc.commands.tail.filters import DocumentMessages, SelectedMessages
+from mnc.commands.tail.follow import next_events
 from mnc.config import Settings
 from mnc.encode.dead_letter import CAUSE_HEADER
 from mnc.encode.document_id import ids_written_as
@@ -28,11 +30,9 @@ from mnc.nats.config.subject_patterns import disjoint
 from mnc.nats.connection.session import NatsSession
 from mnc.nats.connection.stream_api import StreamApi, StreamMessage
 from mnc.nats.markers.event_location import EventLocation, locate_changed_subjects, locate_events
+from mnc.nats.read.event_parsing import ShownEvent
 from mnc.nats.read.lookup import MessageLookup
 from mnc.nats.read.tail import MessageSource, StreamFollower
-from mnc.commands.tail.filters import DocumentMessages, SelectedMessages
-from mnc.commands.tail.follow import next_events
-from mnc.nats.read.event_parsing import ShownEvent
 
 _ANSWER_S = 5.0
 

@@ -24,20 +24,20 @@ from mnc.commands.cli.signals import shut_down_on_signals
 from mnc.commands.cli.up_control import Connector, answer_requests
 from mnc.commands.cli.up_settings import DATABASE, UpSettings
 from mnc.commands.cli.up_view import Addresses, addresses_of, show_events
-from mnc.config import Settings
-from mnc.config.collection import check_unique
-from mnc.config.selection import check_collection
 from mnc.commands.embedded.demo import SAMPLES, write_demo
 from mnc.commands.embedded.folder import open_data_folder, start_upgraded
 from mnc.commands.embedded.images import keep_images_enabled
 from mnc.commands.embedded.servers import ServerProcess, is_port_taken, start_nats_server
+from mnc.commands.tail.follow import next_events
+from mnc.config import Settings
+from mnc.config.collection import check_unique
+from mnc.config.selection import check_collection
 from mnc.encode.subject import all_events
 from mnc.errors import ConfigError, NatsError
-from mnc.support.json_text import to_json
 from mnc.model import Namespace
 from mnc.nats.connection.session import NatsSession
 from mnc.nats.read.tail import StreamFollower
-from mnc.commands.tail.follow import next_events
+from mnc.support.json_text import to_json
 from mnc.telemetry.logging import configure_logging
 
 _PORTS = {"mongo": 27017, "nats": 4222, "http": 3000}

@@ -17,14 +17,14 @@ from typing import Final
 import trio
 
 from mnc.commands.cli.async_output import Output
-from mnc.config import Settings
 from mnc.commands.embedded.reset import reset_servers
+from mnc.commands.waiting import Wait
+from mnc.config import Settings
 from mnc.errors import MncError
-from mnc.support.json_text import from_json, to_json
 from mnc.mongo.connection.client import MongoConnection
 from mnc.nats.connection.session import NatsSession
 from mnc.service import RunningService, run_service
-from mnc.commands.waiting import Wait
+from mnc.support.json_text import from_json, to_json
 
 _READY_INTERVAL_S: Final = 0.01
 

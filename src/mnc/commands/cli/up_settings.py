@@ -10,10 +10,10 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from mnc.commands.embedded.demo import SAMPLES
 from mnc.config import CollectionSettings, Settings, load_safe_settings
 from mnc.config.credentials import mongo_database
 from mnc.config.load import CONFIG, only_settings, read_file
-from mnc.commands.embedded.demo import SAMPLES
 
 DATABASE: Final = "mnc"
 

@@ -21,8 +21,8 @@ from mnc import __version__
 from mnc.commands.cli.async_output import Output
 from mnc.commands.cli.console import EscapingConsole, text_table
 from mnc.commands.cli.event_format import OPERATION_STYLES, event_table, format_lag, plain_line
-from mnc.config import Settings
 from mnc.commands.tail.follow import Notice
+from mnc.config import Settings
 from mnc.nats.read.event_parsing import ShownEvent
 
 _TITLE = f"mnc {__version__}: MongoDB -> JetStream"

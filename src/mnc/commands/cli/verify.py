@@ -16,17 +16,17 @@ from mnc.commands.cli.options import timeout_option
 from mnc.commands.cli.output import print_json, print_row, tell
 from mnc.commands.cli.requests import unwatched
 from mnc.commands.cli.signals import run_until_signal
+from mnc.commands.verification.comparison import Comparison
+from mnc.commands.verification.outcome import VerificationOutcome
+from mnc.commands.verification.state import Difference, Result
 from mnc.config import Settings, load_safe_settings
-from mnc.support.json_text import to_json
 from mnc.model import Namespace
 from mnc.mongo.checkpoints.requests import MongoRequests
 from mnc.mongo.connection.client import MongoConnection
 from mnc.mongo.discovery.collections import watched_collections
-from mnc.support.runtime_tuning import configure_allocator
 from mnc.nats.read.event_parsing import id_in_subject, readable_id
-from mnc.commands.verification.comparison import Comparison
-from mnc.commands.verification.outcome import VerificationOutcome
-from mnc.commands.verification.state import Difference, Result
+from mnc.support.json_text import to_json
+from mnc.support.runtime_tuning import configure_allocator
 
 _EXIT_CODES = {"different": 1, "unknown": 3, "equal": 0}
 """The exit code for each result, in order of precedence."""

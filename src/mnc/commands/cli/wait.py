@@ -7,10 +7,10 @@ import trio
 
 from mnc.commands.cli.command_settings import SETTINGS_HELP, command_settings
 from mnc.commands.cli.options import timeout_option
+from mnc.commands.waiting import Wait
 from mnc.config import Settings
 from mnc.mongo.connection.client import MongoConnection
 from mnc.nats.connection.session import NatsSession
-from mnc.commands.waiting import Wait
 
 
 @click.command(epilog=SETTINGS_HELP)

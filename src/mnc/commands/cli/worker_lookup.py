@@ -16,14 +16,14 @@ from mnc.commands.cli.worker_cut_off import find_cut_off
 from mnc.config import Settings
 from mnc.encode.document_id import ids_written_as
 from mnc.errors import NatsError, NatsRefusedError
-from mnc.support.formatting import format_names
 from mnc.model import StreamSeq
 from mnc.nats.connection.stream_api import StreamApi, StreamMessage
 from mnc.nats.markers.event_location import Documents
 from mnc.nats.read.durable_consumers import ConsumerLister, ListedConsumer
+from mnc.nats.read.event_parsing import read_event
 from mnc.nats.read.lookup import MessageLookup
 from mnc.service.health.consumer_watch import ConsumerWatch
-from mnc.nats.read.event_parsing import read_event
+from mnc.support.formatting import format_names
 from mnc.workers.layout import reach_of
 from mnc.workers.progress import Worker
 from mnc.workers.requests import require_answers, silence_error

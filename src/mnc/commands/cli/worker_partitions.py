@@ -15,8 +15,8 @@ from mnc.commands.cli.worker_lookup import first_unhandled
 from mnc.encode.headers import ORDER_KEY_HEADER
 from mnc.model import StreamSeq
 from mnc.nats.connection.stream_api import StreamApi, StreamMessage
-from mnc.nats.read.lookup import MessageLookup
 from mnc.nats.read.event_parsing import read_event, readable_id
+from mnc.nats.read.lookup import MessageLookup
 from mnc.workers.partition_view import PartitionView, answering, partition_views
 from mnc.workers.progress import ConsumerProgress, Worker
 

@@ -22,12 +22,12 @@ from mnc.commands.cli.worker_lookup import WorkerLookup, oldest_change
 from mnc.commands.cli.worker_partitions import order_key, print_partitions, read_partitions
 from mnc.commands.cli.worker_skip import Choice, announce, carry_out
 from mnc.errors import CheckpointError
-from mnc.support.formatting import format_duration
-from mnc.support.json_text import to_json
 from mnc.mongo.checkpoints.workers import MongoWorkers
 from mnc.mongo.connection.client import MongoConnection
 from mnc.nats.connection.stream_api import StreamApi
 from mnc.nats.read.event_parsing import read_event
+from mnc.support.formatting import format_duration
+from mnc.support.json_text import to_json
 from mnc.workers import requests, takeover
 from mnc.workers.layout import Layout, collections_of, is_worker, why_rejected
 from mnc.workers.partition_changes import order_warning

@@ -2,8 +2,8 @@
 
 from collections.abc import Sequence
 
-from mnc.config import Settings
 from mnc.commands.dead_letters.search import location_of, visit
+from mnc.config import Settings
 from mnc.encode.subject import dead_letter_subject
 from mnc.errors import NatsRefusedError
 from mnc.model import StreamSeq

@@ -11,7 +11,6 @@ from mnc.nats.connection.stream_api import StreamMessage
 from mnc.nats.markers.event_location import (
     present_key,
 )
-from mnc.support.quoting import printable
 from mnc.nats.read.event_parsing import (
     ReadSubject,
     document_id_in,
@@ -20,6 +19,7 @@ from mnc.nats.read.event_parsing import (
     parts_of,
     read_event,
 )
+from mnc.support.quoting import printable
 
 
 class Letter(NamedTuple):

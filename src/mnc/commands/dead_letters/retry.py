@@ -11,9 +11,9 @@ from dataclasses import dataclass, field
 from itertools import accumulate
 from typing import Final
 
-from mnc.config import NO_QUERY, Settings
 from mnc.commands.dead_letters.letter import Letter
 from mnc.commands.dead_letters.search import batches, location_of, own_letters
+from mnc.config import NO_QUERY, Settings
 from mnc.encode.bson_json import to_extended_json
 from mnc.encode.document_id import encode_document_id
 from mnc.errors import MncError

@@ -6,6 +6,7 @@ from dataclasses import replace
 from functools import partial
 from typing import get_args
 
+from mnc.commands.migration.decision import Decision, KnownPositions, Lost, candidates, decide
 from mnc.config import Settings
 from mnc.config.change_streams import CaptureOptions
 from mnc.errors import (
@@ -15,8 +16,6 @@ from mnc.errors import (
     SourceError,
     StreamMissingError,
 )
-from mnc.support.json_text import from_json
-from mnc.commands.migration.decision import Decision, KnownPositions, Lost, candidates, decide
 from mnc.model import NO_MESSAGE, Operation, ResumeToken
 from mnc.mongo.changes.change_source import MongoChangeSource
 from mnc.mongo.checkpoints.checkpoint_store import MongoCheckpointStore
@@ -29,6 +28,7 @@ from mnc.nats.read.lookup import MessageLookup
 from mnc.nats.stream import JetStream
 from mnc.position.model import LaneProgress, Position
 from mnc.position.resume import resume_from
+from mnc.support.json_text import from_json
 
 
 async def migrate_positions(

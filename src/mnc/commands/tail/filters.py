@@ -12,8 +12,8 @@ from mnc.encode.subject import StreamSubjects, SubjectTemplate, dead_letter_subj
 from mnc.nats.config.subject_patterns import disjoint
 from mnc.nats.connection.stream_api import StreamMessage
 from mnc.nats.markers.event_location import Documents, EventLocation, filters_of_documents
-from mnc.nats.read.tail import MessageSource
 from mnc.nats.read.event_parsing import id_in_payload, parsed
+from mnc.nats.read.tail import MessageSource
 
 
 class DocumentMessages:

@@ -6,12 +6,12 @@ from collections.abc import Awaitable, Callable, Sequence
 import trio
 
 from mnc.errors import NatsError, StreamMissingError
-from mnc.nats.read.tail import MessageSource
 from mnc.nats.read.event_parsing import (
     ReadSubject,
     ShownEvent,
     read_event,
 )
+from mnc.nats.read.tail import MessageSource
 
 _NOTICE_AFTER_S = 2.0
 """Shorter outages aren't reported."""

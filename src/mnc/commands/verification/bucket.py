@@ -6,6 +6,7 @@ Its messages are copies of events, plus the delete markers that mnc adds.
 
 from collections.abc import Mapping, Sequence
 
+from mnc.commands.verification.message_reader import GONE, MessageReader, Version
 from mnc.encode.document_id import from_key
 from mnc.encode.headers import TYPE_HEADER
 from mnc.model import NO_MESSAGE, StreamSeq
@@ -14,7 +15,6 @@ from mnc.nats.config.bucket_config import BOUNDARY_KEYS, OF_DOCUMENTS, OWN_KEYS,
 from mnc.nats.connection.stream_api import StreamApi, StreamMessage
 from mnc.nats.read.lookup import MessageLookup
 from mnc.nats.read.tail import MessageSource
-from mnc.commands.verification.message_reader import GONE, MessageReader, Version
 
 
 class BucketReader(MessageReader):

@@ -8,6 +8,13 @@ from functools import partial
 from pathlib import Path
 from secrets import token_hex
 
+from mnc.commands.tail.filters import SelectedMessages
+from mnc.commands.verification.bucket import BucketMessages, BucketReader
+from mnc.commands.verification.expiry import find_horizon
+from mnc.commands.verification.message_reader import MessageReader
+from mnc.commands.verification.outcome import VerificationOutcome, listed_differences, outcome_of
+from mnc.commands.verification.state import Difference, VerificationState
+from mnc.commands.verification.verify import NotVerifiableError, Verification
 from mnc.config import CollectionSettings, Settings
 from mnc.encode.payloads import VALUE
 from mnc.encode.subject import SubjectTemplate
@@ -27,13 +34,6 @@ from mnc.nats.connection.stream_api import StreamApi
 from mnc.nats.markers.event_location import locate_events
 from mnc.nats.markers.position_markers import is_foreign, last_positions
 from mnc.nats.read.tail import MessageSource, StreamFollower
-from mnc.commands.tail.filters import SelectedMessages
-from mnc.commands.verification.bucket import BucketMessages, BucketReader
-from mnc.commands.verification.expiry import find_horizon
-from mnc.commands.verification.message_reader import MessageReader
-from mnc.commands.verification.outcome import VerificationOutcome, listed_differences, outcome_of
-from mnc.commands.verification.state import Difference, VerificationState
-from mnc.commands.verification.verify import NotVerifiableError, Verification
 
 _ANSWER_S = 5.0
 

@@ -11,6 +11,7 @@ from contextlib import suppress
 from hashlib import blake2b
 from typing import Final, NamedTuple
 
+from mnc.commands.verification.stale_fields import StaleFields
 from mnc.config import CollectionSettings
 from mnc.encode.bson_json import to_extended_json
 from mnc.encode.document_id import (
@@ -25,9 +26,8 @@ from mnc.encode.payload_reference import read_reference
 from mnc.encode.plan import IfAbsent, Plan, Value, to_frames
 from mnc.encode.raw_events import RawEvent, RawEvents
 from mnc.encode.subject import SubjectTemplate
-from mnc.support.json_text import Object, Raw, field, from_json, reader_of
 from mnc.model import DOCUMENT_OPERATIONS, ChangeEvent
-from mnc.commands.verification.stale_fields import StaleFields
+from mnc.support.json_text import Object, Raw, field, from_json, reader_of
 
 Content = bytes | str
 """A document's digest or GONE (bytes), or the reason why its content is unknown (str)."""

@@ -5,14 +5,20 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Literal
 
+from mnc.commands.verification.expiry import expiring_limits
+from mnc.commands.verification.state import (
+    DEAD_LETTER,
+    EXPIRED,
+    Difference,
+    Result,
+    VerificationState,
+)
+from mnc.commands.verification.verify import FILTERED
 from mnc.config import NO_PIPELINE, NO_QUERY, CollectionSettings
 from mnc.config.filter_mistakes import rejects_all
 from mnc.encode.subject import SubjectTemplate
 from mnc.nats.config.stream_info import StreamConfig
 from mnc.support.quoting import collection_argument, shell_word
-from mnc.commands.verification.expiry import expiring_limits
-from mnc.commands.verification.state import DEAD_LETTER, EXPIRED, Difference, Result, VerificationState
-from mnc.commands.verification.verify import FILTERED
 
 
 @dataclass(frozen=True, kw_only=True)

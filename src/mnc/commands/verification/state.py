@@ -18,10 +18,10 @@ from itertools import chain
 from pathlib import Path
 from typing import Any, Final, Literal, NamedTuple, Self
 
-from mnc.errors import ConfigError
-from mnc.support.json_text import from_json, to_json
-from mnc.model import NO_MESSAGE, StreamSeq
 from mnc.commands.verification.message_reader import GONE, Content, Version
+from mnc.errors import ConfigError
+from mnc.model import NO_MESSAGE, StreamSeq
+from mnc.support.json_text import from_json, to_json
 
 EXPIRED: Final = "its events may have expired"
 """The content recorded for a document that has no message, if its events may have expired."""

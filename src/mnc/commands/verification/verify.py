@@ -34,10 +34,18 @@ from typing import Final, NamedTuple, ParamSpec, TypeVar, cast
 import trio
 from trio_util import run_and_cancelling
 
-from mnc.support.backoff import Backoff
 from mnc.capture.demultiplex import FIRST_BATCH_SIZE, next_batch_size
 from mnc.capture.pace import Pace
-from mnc.support.concurrency.offload import run_encoding
+from mnc.commands.verification.bucket import BucketMessages
+from mnc.commands.verification.message_reader import GONE, Content, MessageReader
+from mnc.commands.verification.state import (
+    EXPIRED,
+    Difference,
+    Result,
+    Stored,
+    Suspect,
+    VerificationState,
+)
 from mnc.config import NO_PIPELINE, NO_QUERY, CollectionSettings
 from mnc.encode.bson_json import to_extended_json
 from mnc.encode.dead_letter import SUBJECT_HEADER
@@ -74,10 +82,9 @@ from mnc.nats.markers.position_markers import LastPositions
 from mnc.nats.read.tail import MessageSource
 from mnc.position.model import Position
 from mnc.position.resume import resume_from
+from mnc.support.backoff import Backoff
+from mnc.support.concurrency.offload import run_encoding
 from mnc.support.quoting import collection_argument
-from mnc.commands.verification.bucket import BucketMessages
-from mnc.commands.verification.message_reader import GONE, Content, MessageReader
-from mnc.commands.verification.state import EXPIRED, Difference, Result, Stored, Suspect, VerificationState
 
 _P = ParamSpec("_P")
 _T = TypeVar("_T")

@@ -1,4 +1,4 @@
-"""Write a *barrier*: a cluster time that follows every write so far. `mnc.commands.waiting` uses it.
+"""Write a *barrier*: a cluster time that follows every write so far, for `mnc wait`.
 
 The time of the last write wouldn't do. That write may lack a majority yet, and all events of a
 transaction share one time, so a position at that time may still precede some of them.

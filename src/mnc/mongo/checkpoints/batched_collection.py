@@ -12,7 +12,6 @@ from pymongo import DeleteOne, UpdateOne
 from pymongo.collection import Collection as MongoCollection
 from pymongo.errors import BulkWriteError, OperationFailure, PyMongoError
 
-from mnc.support.concurrency.batched_calls import BatchedCalls
 from mnc.errors import (
     CheckpointError,
 )
@@ -29,6 +28,7 @@ from mnc.mongo.checkpoints.own_documents import (
 )
 from mnc.mongo.connection.client import MongoConnection
 from mnc.mongo.connection.failures import checkpoint_error, foreign_index_in
+from mnc.support.concurrency.batched_calls import BatchedCalls
 
 ID_FIELDS: Final = ("id", ID_COPY)
 """The fields with the id of the checkpoint collection; see `MongoCheckpointStore.identity`."""

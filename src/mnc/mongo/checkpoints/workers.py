@@ -13,9 +13,9 @@ from typing import Any, NamedTuple
 
 from pymongo.collection import Collection
 
-from mnc.support.json_text import from_json, to_json
 from mnc.mongo.checkpoints.own_documents import CheckpointDocument, checkpoint_collection
 from mnc.mongo.connection.client import MongoConnection
+from mnc.support.json_text import from_json, to_json
 
 Configs = Mapping[str, Mapping[str, Any]]
 """The configuration of each worker's first consumer, by the worker's name."""

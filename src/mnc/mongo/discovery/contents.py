@@ -11,9 +11,9 @@ from typing import Final
 
 from pymongo.errors import OperationFailure
 
-from mnc.support.concurrency.fan_out import for_each
 from mnc.model import Namespace
 from mnc.mongo.connection.client import Client, MongoConnection
+from mnc.support.concurrency.fan_out import for_each
 
 _SIGNATURES: Final = (
     ("_id.stream", "_id.database", "_id.collection", "token", "streamSeq"),

@@ -16,7 +16,6 @@ from bson.raw_bson import RawBSONDocument
 from mnc.config import NO_PIPELINE, NO_QUERY, CollectionSettings, parse_query
 from mnc.config.filter_mistakes import rejects_all
 from mnc.errors import Reason
-from mnc.support.formatting import format_names
 from mnc.model import DOCUMENT_OPERATIONS, WRITES, Namespace, QueryEvidence
 from mnc.mongo.connection.client import MongoConnection
 from mnc.mongo.filters.expectations import (
@@ -30,6 +29,7 @@ from mnc.mongo.filters.expectations import (
 from mnc.mongo.filters.pipeline import adapted_stages
 from mnc.mongo.filters.record import ALLOW_LIST, UNNAMED, Report, fingerprint
 from mnc.mongo.filters.sample import Sample
+from mnc.support.formatting import format_names
 
 _MAX_EXPECTATIONS: Final = 20
 """A query may have thousands of conditions. The further ones are assumed to fit."""

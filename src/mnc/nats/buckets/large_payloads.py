@@ -51,7 +51,6 @@ from mnc.errors import (
     StreamFullError,
     StreamMissingError,
 )
-from mnc.support.json_text import to_json
 from mnc.nats.config.account import SIZE_DEMANDED
 from mnc.nats.config.payload_bucket import KEY_METADATA, Bucket, StoredObject
 from mnc.nats.config.retention import full_limit_bytes, has_share, retention_in
@@ -63,6 +62,7 @@ from mnc.nats.connection.stream_api import ANSWER_TIMEOUT_S, StreamApi, StreamMe
 from mnc.nats.read.lookup import MessageLookup
 from mnc.nats.read.oldest_event import first_stored_at_s
 from mnc.nats.setup.shared_storage import SharedStorage
+from mnc.support.json_text import to_json
 from mnc.support.quoting import shell_word
 
 _CHUNK_BYTES = 960 * 1024

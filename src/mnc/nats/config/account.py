@@ -15,8 +15,8 @@ from dataclasses import dataclass, replace
 from typing import Any, Final, NamedTuple, Self
 
 from mnc.errors import Reason
-from mnc.support.formatting import format_bytes, format_names
 from mnc.nats.config.stream_info import StreamConfig
+from mnc.support.formatting import format_bytes, format_names
 
 Account = Mapping[str, Any]
 

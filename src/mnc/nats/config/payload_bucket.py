@@ -11,9 +11,9 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import Final, Self
 
-from mnc.support.json_text import from_json
 from mnc.nats.config.bucket_config import legal_name
 from mnc.nats.config.stream_info import StreamConfig
+from mnc.support.json_text import from_json
 
 KEY_METADATA: Final = "mnc.key"
 """The field of an object's metadata that holds `StoredObject.key`."""

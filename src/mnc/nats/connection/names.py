@@ -8,9 +8,9 @@ from urllib.parse import urlsplit
 
 import trio
 
-from mnc.support import name_lookup
 from mnc.nats.connection.newer_pythons import trio_asyncio
 from mnc.nats_login.urls import WEBSOCKET_PORTS, split_nats_login
+from mnc.support import name_lookup
 
 NO_DNS: Final = (
     "DNS doesn't answer, so the host of NATS_SERVER_URL can't be looked up: check this machine's "

@@ -11,9 +11,9 @@ from typing import Final
 
 import trio
 
-from mnc.support.backoff import Backoff
 from mnc.errors import NatsRefusedError
 from mnc.nats.connection.session import NatsSession
+from mnc.support.backoff import Backoff
 
 _RETRY: Final = Backoff(first_s=60.0, max_s=600.0)
 

@@ -14,8 +14,8 @@ import trio
 
 from mnc.encode.subject import StreamSubjects
 from mnc.errors import NatsError, NatsRefusedError
-from mnc.support.formatting import format_names
 from mnc.nats.connection.wire_format import ApiSubjects
+from mnc.support.formatting import format_names
 
 _VIOLATION = "nats: Permissions Violation for "
 

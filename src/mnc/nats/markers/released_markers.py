@@ -18,7 +18,6 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Final
 
-from mnc.support.concurrency.batched_calls import BatchedCalls
 from mnc.encode.subject import StreamSubjects, marker_subject
 from mnc.errors import FenceLostError, NatsRefusedError
 from mnc.model import ALL_DATABASES, NO_MESSAGE, ResumeToken, StreamSeq
@@ -46,6 +45,7 @@ from mnc.nats.read.lookup import MessageLookup
 from mnc.nats.read.oldest_event import has_removed, reaches_back
 from mnc.nats.setup.publishing_mode import keeps_markers
 from mnc.position.model import Marker, StreamPosition
+from mnc.support.concurrency.batched_calls import BatchedCalls
 
 _RELEASED_TTL: Final = "10s"
 

@@ -15,9 +15,9 @@ from mnc.encode.document_id import (
 )
 from mnc.encode.headers import ID_OF_DOCUMENT_HEADER, KEY_HEADER, names_of
 from mnc.encode.subject import SubjectParts, decode_name
-from mnc.support.json_text import Object, from_json
 from mnc.model import ChangeEvent, StreamSeq
 from mnc.nats.connection.stream_api import StreamMessage
+from mnc.support.json_text import Object, from_json
 from mnc.support.quoting import printable
 
 UNKNOWN = "-"

@@ -11,12 +11,12 @@ from operator import attrgetter
 from typing import Final
 
 from mnc.errors import NatsError, Reason
-from mnc.support.formatting import format_names
 from mnc.nats.config.stream_info import StreamInfo
 from mnc.nats.connection.stream_api import StreamApi
 from mnc.nats.read.durable_consumers import ConsumerLister, ListedConsumer, oldest_unacknowledged
 from mnc.nats.read.lookup import MessageLookup
 from mnc.nats.read.oldest_event import oldest_event_at_s
+from mnc.support.formatting import format_names
 from mnc.support.quoting import shell_word
 
 _MAX_NAMED: Final = 5

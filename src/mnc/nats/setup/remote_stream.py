@@ -9,10 +9,10 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 from mnc.errors import NatsError, NatsRefusedError, NatsUnavailableError
-from mnc.support.json_text import to_json
 from mnc.nats.connection.failures import parse_reply
 from mnc.nats.connection.session import NatsSession
 from mnc.nats.connection.stream_api import REFUSED
+from mnc.support.json_text import to_json
 
 _TIMEOUT_S: Final = 2.0
 

@@ -14,13 +14,13 @@ from dataclasses import dataclass
 from typing import Final, Literal
 
 from mnc.errors import NatsError
-from mnc.support.formatting import format_names
-from mnc.support.json_text import to_json
 from mnc.nats.config.stream_config import moves
 from mnc.nats.config.stream_info import StreamConfig
 from mnc.nats.config.subject_patterns import overlap
 from mnc.nats.connection.failures import parse_reply
 from mnc.nats.connection.session import NatsSession
+from mnc.support.formatting import format_names
+from mnc.support.json_text import to_json
 
 _FUNCTION: Final = re.compile(r"\{\{(.*?)\}\}|(?<![^.])\$\d+(?![^.])")
 """A part of a destination that depends on the message's subject."""

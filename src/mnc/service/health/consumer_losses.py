@@ -13,14 +13,14 @@ from typing import Final
 
 from trio_util import AsyncValue
 
-from mnc.support.concurrency.fan_out import for_each, in_turns
 from mnc.config import Selections, Settings
-from mnc.support.formatting import format_names
 from mnc.lifecycle import Lifecycles
 from mnc.model import Namespace
 from mnc.mongo.checkpoints.losses import Loss, MongoLosses
 from mnc.problems import Kind, Problem
 from mnc.service.health.consumer_watch import ConsumerWatch, FoundLoss, lost_events
+from mnc.support.concurrency.fan_out import for_each, in_turns
+from mnc.support.formatting import format_names
 from mnc.workers.audience import collection_filter
 from mnc.workers.layout import possible_workers
 

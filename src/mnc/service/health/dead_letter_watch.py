@@ -8,9 +8,6 @@ from typing import Final
 import trio
 from trio_util import AsyncValue
 
-from mnc.support.concurrency.cached_answer import CachedAnswer
-from mnc.support.concurrency.fan_out import in_turns
-from mnc.support.concurrency.ticks import sleep_to_tick
 from mnc.config import Selections, Settings
 from mnc.encode.subject import decode_name, encode_name
 from mnc.errors import NatsError
@@ -18,6 +15,9 @@ from mnc.model import Namespace
 from mnc.nats.connection.session import NatsSession
 from mnc.nats.connection.stream_api import StreamApi, count_dead_letters
 from mnc.problems import Kind, Problem
+from mnc.support.concurrency.cached_answer import CachedAnswer
+from mnc.support.concurrency.fan_out import in_turns
+from mnc.support.concurrency.ticks import sleep_to_tick
 
 _INTERVAL_S: Final = 20.0
 

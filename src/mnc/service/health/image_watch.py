@@ -18,7 +18,6 @@ from typing import Final
 import structlog
 import trio
 
-from mnc.support.concurrency.fan_out import in_turns
 from mnc.config import Settings
 from mnc.errors import Reason, SourceError
 from mnc.lifecycle import Lifecycle, Lifecycles
@@ -33,6 +32,7 @@ from mnc.mongo.filters.images import (
 )
 from mnc.mongo.filters.probes import have_images
 from mnc.problems import Kind, Problem
+from mnc.support.concurrency.fan_out import in_turns
 
 _POLL_S: Final = 2.0
 

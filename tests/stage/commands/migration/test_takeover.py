@@ -9,10 +9,10 @@ from tests.fakes.tokens import event_token
 from tests.fakes.values import DATABASE, NAMESPACE
 from tests.fakes.virtual_time import virtual_time
 
-from mnc.config import load_settings
-from mnc.errors import SourceUnavailableError
 from mnc.commands.migration.decision import KnownPositions
 from mnc.commands.migration.takeover import StreamMovedError, lost_positions, take_over
+from mnc.config import load_settings
+from mnc.errors import SourceUnavailableError
 from mnc.model import ClusterTime, StreamSeq
 from mnc.mongo.checkpoints.other_connector_tokens import EarlierTokens
 from mnc.nats.writers import Batch

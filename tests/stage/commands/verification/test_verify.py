@@ -12,6 +12,9 @@ from tests.fakes.source import FakeSource
 from tests.fakes.values import NAMESPACE
 from tests.fakes.virtual_time import virtual_time
 
+from mnc.commands.verification.message_reader import MessageReader
+from mnc.commands.verification.state import EXPIRED, VerificationState
+from mnc.commands.verification.verify import Verification
 from mnc.config import load_settings
 from mnc.encode.event import Encoder
 from mnc.encode.subject import SubjectTemplate
@@ -21,9 +24,6 @@ from mnc.mongo.changes.change_stream import Reply
 from mnc.nats.connection.stream_api import StreamMessage
 from mnc.nats.markers.position_markers import LastPositions
 from mnc.position.model import Position, StreamPosition
-from mnc.commands.verification.message_reader import MessageReader
-from mnc.commands.verification.state import EXPIRED, VerificationState
-from mnc.commands.verification.verify import Verification
 
 _ENVIRON = {"MONGO_URI": "mongodb://127.0.0.1/test", "MONGO_WATCH_COLLECTIONS": "users"}
 _SETTINGS = load_settings(_ENVIRON).for_collection(NAMESPACE)

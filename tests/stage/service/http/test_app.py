@@ -19,9 +19,9 @@ from tests.stage.service.http.serving import (
 )
 from tests.support.http_client import HTTP_OPTIONS
 
-from mnc.support.concurrency.cached_answer import CachedAnswer
 from mnc.errors import CheckpointUnavailableError
 from mnc.service.http.app import CHECK_DEADLINE_S, ask_servers, build_app, in_pieces
+from mnc.support.concurrency.cached_answer import CachedAnswer
 
 PATHS = ("/", "/health", "/livez", "/readyz", "/metrics", "/status")
 

@@ -5,8 +5,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from tests.fakes.values import token
 
-from mnc.errors import PositionLostError
 from mnc.commands.migration.decision import Decision, KnownPositions, candidates, decide
+from mnc.errors import PositionLostError
 from mnc.mongo.checkpoints.other_connector_tokens import EarlierTokens
 
 _numbers = st.none() | st.integers(1, 6)

@@ -3,8 +3,8 @@
 import pytest
 from tests.stage.single_instance import watching
 
-from mnc.config import load_settings
 from mnc.commands.migration.differences import differences
+from mnc.config import load_settings
 
 _OPERATIONS, _IMAGES = "MONGO_WATCH_OPERATIONS", "MONGO_FULL_DOCUMENT_BEFORE_CHANGE"
 _WRITES = {_OPERATIONS: "insert,update,replace,delete"}

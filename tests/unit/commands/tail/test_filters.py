@@ -3,9 +3,9 @@
 import pytest
 from tests.unit.commands.tail.messages import message
 
+from mnc.commands.tail.filters import DocumentMessages
 from mnc.config import load_settings
 from mnc.encode.document_id import ids_written_as
-from mnc.commands.tail.filters import DocumentMessages
 
 _ENVIRON = {"MONGO_URI": "mongodb://127.0.0.1/test", "MONGO_WATCH_COLLECTIONS": "users"}
 

@@ -3,8 +3,8 @@
 import trio
 from tests.unit.commands.tail.messages import READ_SUBJECT, message
 
-from mnc.errors import NatsError, NatsUnavailableError, StreamMissingError
 from mnc.commands.tail.follow import next_events
+from mnc.errors import NatsError, NatsUnavailableError, StreamMissingError
 
 _EVENT = message("cs.users.insert.1")
 _DOWN = [NatsUnavailableError("down")]

@@ -1,7 +1,7 @@
 """`mnc verify` compares exactly the values that the stream keeps current."""
 
-from mnc.config import CollectionSettings
 from mnc.commands.verification.stale_fields import StaleFields
+from mnc.config import CollectionSettings
 
 
 def test_verify_skips_a_hashed_subdocument_that_contains_an_ignored_field():

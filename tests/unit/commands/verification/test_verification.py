@@ -10,6 +10,9 @@ from bson import Decimal128, Int64
 from bson.datetime_ms import DatetimeMS
 from tests.fakes.values import NAMESPACE
 
+from mnc.commands.verification.message_reader import GONE, MessageReader, Version
+from mnc.commands.verification.state import VerificationProgress, VerificationState
+from mnc.commands.verification.verify import judge
 from mnc.config import load_settings
 from mnc.encode.event import Encoder
 from mnc.encode.headers import decode_headers
@@ -17,9 +20,6 @@ from mnc.encode.payloads import payload_writer
 from mnc.encode.subject import SubjectTemplate
 from mnc.errors import ConfigError
 from mnc.model import StreamSeq
-from mnc.commands.verification.message_reader import GONE, MessageReader, Version
-from mnc.commands.verification.state import VerificationProgress, VerificationState
-from mnc.commands.verification.verify import judge
 
 _ENVIRON = {"MONGO_URI": "mongodb://127.0.0.1/test", "MONGO_WATCH_COLLECTIONS": "users"}
 _EACH_FORM = pytest.mark.parametrize(

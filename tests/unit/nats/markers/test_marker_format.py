@@ -4,11 +4,11 @@ import pytest
 from tests.fakes.values import token
 
 from mnc.errors import NatsRefusedError
-from mnc.support.json_text import to_json
 from mnc.nats.connection.stream_api import StreamMessage
 from mnc.nats.markers.marker_format import MarkerContent, StoredMarker
 from mnc.nats.markers.subject_history import SubjectHistory
 from mnc.position.model import Marker, Position
+from mnc.support.json_text import to_json
 
 _POSITION = {"token": token(1).data, "epoch": 0}
 _UNKNOWN = {"later": [1], "form": {"digest": "d", "since": 1, "id": "i", "later": True}}

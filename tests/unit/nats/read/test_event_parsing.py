@@ -8,7 +8,13 @@ from bson import ObjectId, Timestamp
 from rich.console import Console
 from tests.unit.commands.tail.messages import READ_SUBJECT, message, payload
 
-from mnc.commands.cli.event_format import event_table, format_lag, history_lines, json_line, plain_line
+from mnc.commands.cli.event_format import (
+    event_table,
+    format_lag,
+    history_lines,
+    json_line,
+    plain_line,
+)
 from mnc.encode.event import Encoder
 from mnc.encode.payloads import payload_writer
 from mnc.nats.read.event_parsing import read_event

@@ -4,8 +4,8 @@ import pytest
 import trio
 from tests.fakes.virtual_time import virtual_time
 
-from mnc.support.concurrency.batched_calls import BatchedCalls
 from mnc.errors import CheckpointError
+from mnc.support.concurrency.batched_calls import BatchedCalls
 
 
 class _Server:
