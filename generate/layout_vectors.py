@@ -13,7 +13,7 @@ is spelled differently from its own. The expected values come from `mnc.workers.
 
 import json
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, cast
 
 from mnc.encode.document_id import encode_document_id
 from mnc.encode.headers import KEY_HEADER, decode_headers
@@ -82,8 +82,16 @@ _EVENTS: Final[tuple[tuple[str, StoredOperation, str], ...]] = (
 )
 """The template, if the event predates the marker's template, then the operation and the id."""
 
-_HISTORIES: Final = (("8",), ("8", "16"), ("8", "16", "8"), ("8:key", "8:to", "8:key", "8", ""))
-"""The arguments of `{partition:…}` that a collection has had in turn, for ten events each."""
+_HISTORIES: Final = (
+    ("8",),
+    ("8", "16"),
+    ("8", "16", "8"),
+    ("8:key", "8:to", "8:key", "8", ""),
+    ("", "8"),
+    ("", ".v2"),
+)
+"""The arguments of `{partition:…}`, or other ends of the subject, that a collection has had in
+turn, for ten events each."""
 
 
 def records() -> Iterator[Mapping[str, object]]:
@@ -95,26 +103,29 @@ def records() -> Iterator[Mapping[str, object]]:
         yield _record(text, text, _Source())
     for text in (_DEFAULT, _PARTITIONED):
         yield _record(f"{text} with an old marker", text, _Source(), is_old=True)
-    yield from map(_record_with_history, _HISTORIES)
+    for arguments in _HISTORIES:
+        yield _record_with_history(arguments, without="former")
+        yield _record_with_history(arguments, without="periods")
 
 
-def _record_with_history(arguments: Sequence[str]) -> Mapping[str, object]:
-    texts = [
-        "{stream}.{collection}.{operation}" + (it and f".{{partition:{it}}}") for it in arguments
-    ]
+def _record_with_history(arguments: Sequence[str], *, without: str) -> Mapping[str, object]:
+    ends = [f".{{partition:{it}}}" if it[:1].isdigit() else it for it in arguments]
+    texts = ["{stream}.{collection}.{operation}" + it for it in ends]
     first, *later = map(_shape, map(SubjectTemplate, texts))
     history = SubjectHistory(first, 3)
     for number, shape in enumerate(later, 1):
         history = history.changed_to(shape, 10 * number, 1.8e9 + number)
-    record, keyed = _record(f"after {arguments}", texts[-1], _Source()), history.last_keyed
-    field = history.write()["partitionHistory"]
+    record = _record(f"after {arguments}, without {without}", texts[-1], _Source())
+    field = {**cast(Mapping[str, object], history.write()["partitionHistory"])}
+    field.pop(without, None)
+    keyed, others_seq = history.last_keyed, history.others_until(history.present.partitioning)
     marker = json.loads(str(record["data"])) | {"partitionHistory": field}
     return {
         **record,
         "data": json.dumps(marker, separators=(",", ":")),
         "history": {
             "sinceSeq": history.since_seq,
-            "othersUntilSeq": history.others_until(history.present.partitioning),
+            "othersUntilSeq": others_seq if any("{partition" in it for it in ends) else 0,
             "keyedUntilSeq": keyed.until_seq if keyed else 0,
             "keyedField": keyed.partitioning.field if keyed else "",
         },

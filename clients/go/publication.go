@@ -43,12 +43,14 @@ type partitionHistory struct {
 }
 
 type notedHistory struct {
-	Since  uint64
-	Former []struct {
-		Filter, Field string
-		Count         int
-		Until         uint64
-	}
+	Since           uint64
+	Periods, Former []notedPeriod // an old marker has no Periods
+}
+
+type notedPeriod struct {
+	Filter, Field string
+	Count         int
+	Until         uint64
 }
 
 // beside returns the history from the view of the present partitions. n may be nil.
@@ -57,7 +59,14 @@ func (n *notedHistory) beside(present partitions) (h partitionHistory) {
 		return h
 	}
 	h.exists, h.sinceSeq = true, n.Since
-	for _, former := range n.Former {
+	periods := n.Periods
+	if periods == nil {
+		periods = n.Former
+	}
+	if present.count <= 1 && !slices.ContainsFunc(periods, func(it notedPeriod) bool { return it.Count > 1 }) {
+		return h // only the subjects have changed
+	}
+	for _, former := range periods {
 		if (partitions{former.Filter, former.Count, former.Field}) != present || present.count == 0 {
 			h.othersUntilSeq = max(h.othersUntilSeq, former.Until)
 		}

@@ -110,14 +110,16 @@ function partitionsIn(events, setting) {
 }
 
 /**
- * @param {{since: number, former?: {filter: string, count: number, field?: string, until: number}[]}} noted
+ * @typedef {{filter?: string, count?: number, field?: string, until: number}} Period
+ * @param {{since: number, periods?: Period[], former?: Period[]}} noted An old marker has no `periods`.
  * @param {Partitions} [present]
  * @returns {PartitionHistory}
  */
-function historyIn({ since, former = [] }, present) {
+function historyIn({ since, former = [], periods = former }, present) {
   const history = { sinceSeq: since, othersUntilSeq: 0, keyedUntilSeq: 0, keyedField: "" };
-  for (const { filter, count, field = "", until } of former) {
-    const isSame = filter === present?.pattern && count === present.count && field === present.field;
+  if ([present, ...periods].every((it) => (it?.count ?? 1) === 1)) return history; // only the subjects have changed
+  for (const { filter, count, field = "", until } of periods) {
+    const isSame = present && filter === present.pattern && count === present.count && field === present.field;
     if (!isSame) history.othersUntilSeq = Math.max(history.othersUntilSeq, until);
     if (field && until > history.keyedUntilSeq) {
       [history.keyedUntilSeq, history.keyedField] = [until, field];

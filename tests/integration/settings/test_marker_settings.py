@@ -44,7 +44,8 @@ def test_a_restart_rewrites_markers_of_idle_and_paused_collections_only_if_setti
         fields = json.loads(marker.payload)
         assert fields["settings"].get("partitions") == {"token": 3, "count": 16}
         assert fields["events"] == f"{deployment.stream}.{name}.*.*.*"
-        assert fields["earlier"] == [f"{deployment.stream}.{name}.*.*"]
+        (period,) = fields["partitionHistory"]["periods"]
+        assert period["events"] == f"{deployment.stream}.{name}.*.*"
         assert fields["previous"] == _last(deployment, f".{name}.>").stream_seq
 
     markers = _markers_after_a_restart(deployment, NATS_PAYLOAD="canonical")

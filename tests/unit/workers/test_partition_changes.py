@@ -2,6 +2,7 @@
 
 import json
 import random
+from itertools import pairwise
 
 import pytest
 from tests.support.subject_shapes import SHAPES, positions_in, with_partitions
@@ -166,9 +167,17 @@ def test_a_plain_consumer_misses_reverted_subjects_but_not_those_before_its_own(
     assert not missed(prepared, lasting)
 
 
+def _subjects_summary(history):
+    """Return the last event of each filter that the collection has left at some time."""
+    filters = [*(it.shape.events for it in history.periods), history.present.events]
+    left = {old for old, new in pairwise(filters) if old != new}
+    ordered = sorted(history.periods, key=lambda it: it.until_seq)
+    return {it.shape.events: it.until_seq for it in ordered if it.shape.events in left}
+
+
 @pytest.mark.parametrize("seed", [0])
 def test_a_marker_with_only_the_summaries_keeps_them_and_its_headers(seed):
-    """The last release writes such markers, also after a rollback, and its clients read them."""
+    """Earlier releases stored such markers."""
     rng = random.Random(seed)
     choices = [
         "8",
@@ -182,21 +191,18 @@ def test_a_marker_with_only_the_summaries_keeps_them_and_its_headers(seed):
     for _ in range(300):
         periods = [(rng.choice(choices), rng.choice([0, 1, 3])) for _ in range(rng.randint(2, 6))]
         history = _publish(*periods)[0]
-        written = json.loads(json.dumps(history.write()))
-        field, earlier, present = (
-            written["partitionHistory"],
-            written["earlier"] or (),
-            history.present,
-        )
+        field = json.loads(json.dumps(history.write()))["partitionHistory"]
+        earlier, present = history.earlier, history.present
         if field is None:
             continue
-        assert SubjectHistory.read(field, earlier, present) == history, periods
+        assert SubjectHistory.read(field, (), present) == history, periods
         field.pop("periods", None)
+        field["subjects"] = _subjects_summary(history)
         converted = SubjectHistory.read(field, earlier, present)
         assert {*converted.earlier} >= {*earlier}, periods
-        again = converted.write()["partitionHistory"]
-        for subject, seq in field.get("subjects", {}).items():
-            assert again["subjects"].get(subject, 0) >= seq or subject == present.events, periods
+        again = _subjects_summary(converted)
+        for subject, seq in field["subjects"].items():
+            assert again.get(subject, 0) >= seq or subject == present.events, periods
         if present.partitioning.partitions > 1:
             own = present.partitioning
             assert converted.others_until(own) == history.others_until(own), periods

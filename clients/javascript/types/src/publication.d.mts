@@ -134,6 +134,12 @@ export type PartitionHistory = {
      */
     keyedField: string;
 };
+export type Period = {
+    filter?: string;
+    count?: number;
+    field?: string;
+    until: number;
+};
 import type { JsMsg } from "@nats-io/jetstream";
 import type { Api } from "./session.mjs";
 import type { Link } from "./delivery.mjs";

@@ -8,16 +8,13 @@ change ends a `Period`, and every later marker lists the periods:
         {"events": "cs.users.*.*", "order": "oi", "after": 1, "until": 70, "endedAt": …},
         {"events": "cs.shop.users.*.*", "order": "oi", "after": 70, "until": 95, "endedAt": …}]}
 
-The marker also has three summaries of that list, which the clients and earlier releases read:
+`partitionHistory.former` summarises that list for the last release's clients: it has the last
+events of each former partitioning, if any had partitions.
 
-| Field | Content |
-| --- | --- |
-| `earlier` | the former filters |
-| `partitionHistory.subjects` | the last event of each former filter |
-| `partitionHistory.former` | the last events of each former partitioning, if any had partitions |
-
-`SubjectHistory.read` converts a marker that has only summaries. The field `earlier` alone doesn't
-say when a filter was in use, so those periods are `undated`. Only the stream shows their events.
+A stored marker may have summaries instead of `periods`, which `SubjectHistory.read` converts:
+`former`, `partitionHistory.subjects` with the last event of each former filter, and `earlier` with
+the former filters. `earlier` is still written for a history without `since`. It doesn't say when a
+filter was in use, so those periods are `undated`. Only the stream shows their events.
 
 Workers read the marker only now and then, and could meanwhile handle an event whose predecessor
 they have missed. So after a change, events also carry `PARTITIONS_HEADER` or `SUBJECTS_HEADER`.
@@ -25,7 +22,6 @@ they have missed. So after a change, events also carry `PARTITIONS_HEADER` or `S
 
 import re
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from itertools import pairwise
 from typing import Any, Final, NamedTuple, Self
 
 from mnc.nats.config.subject_patterns import is_covered
@@ -206,15 +202,14 @@ class SubjectHistory(NamedTuple):
     def write(self) -> Mapping[str, object]:
         """Return the marker's fields. None stands for an absent one."""
         has_partitions = self._had_partitions or self.present.partitioning.partitions > 1
-        field: dict[str, object] | None = None
-        if self.since_seq is not None and (self.periods or has_partitions):
-            parts = {
-                "former": has_partitions and self._former(),
-                "subjects": self._subjects(),
-                "periods": [*map(_write_period, self.periods)],
-            }
-            field = {"since": self.since_seq} | {name: it for name, it in parts.items() if it}
-        return {"earlier": self.earlier or None, "partitionHistory": field}
+        if self.since_seq is None or not (self.periods or has_partitions):
+            return {"earlier": self.earlier or None, "partitionHistory": None}
+        parts = {
+            "former": has_partitions and self._former(),
+            "periods": [*map(_write_period, self.periods)],
+        }
+        field = {"since": self.since_seq} | {name: it for name, it in parts.items() if it}
+        return {"earlier": None, "partitionHistory": field}
 
     def _former(self) -> Sequence[Mapping[str, object]]:
         """Return each partitioning's last events, and the last time at which it ended."""
@@ -227,13 +222,6 @@ class SubjectHistory(NamedTuple):
             | _write_range(it._replace(ended_at_s=ended_at_s[it.partitioning]))
             for it in lasts
         ]
-
-    def _subjects(self) -> Mapping[str, int]:
-        """Return the last event of each filter that the collection has left at some time."""
-        filters = [*(it.shape.events for it in self.periods), self.present.events]
-        left = {old for old, new in pairwise(filters) if old != new}
-        ordered = sorted(self.periods, key=lambda it: it.until_seq)
-        return {it.shape.events: it.until_seq for it in ordered if it.shape.events in left}
 
     @classmethod
     def read(cls, field: Any, earlier: Collection[str], present: Shape) -> Self:
@@ -277,7 +265,7 @@ def _read_period(entry: Mapping[str, Any]) -> Period:
 def _from_summaries(
     field: Mapping[str, Any], earlier: Collection[str], present: Shape
 ) -> tuple[Period, ...]:
-    """Merge the summaries of a marker without `periods`, so that they can be derived again.
+    """Merge the summaries of a marker without `periods`.
 
     `former` lacks the filters, and `subjects` the partitions. Each entry takes what it lacks from
     the other summary's first entry that fits and ends no sooner, or else from the `present` shape.
