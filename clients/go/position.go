@@ -26,7 +26,7 @@ type position struct {
 // unknownAnchor is the anchor of a position with only two or three numbers.
 const unknownAnchor = -1
 
-var positionForm = regexp.MustCompile(`^\d+@\d+(@\d+((@\d+){4})?)?$`)
+var positionForm = regexp.MustCompile(`^\d+@\d+(@\d+((@\d+){3,4})?)?$`)
 
 func parsePosition(text string) (*position, error) {
 	var numbers []int64
@@ -38,7 +38,7 @@ func parsePosition(text string) (*position, error) {
 	if !isValid {
 		return nil, fmt.Errorf("%q is not a position that this client has returned", text)
 	}
-	stored := time.Unix(numbers[len(numbers)-1], 0)
+	stored := time.Unix(numbers[min(2, len(numbers)-1)], 0)
 	parsed := position{numbers[0], numbers[1], stored, unknownAnchor, 0, numbers[0]}
 	if len(numbers) > 3 {
 		parsed.anchor, parsed.anchorNs, parsed.floor = numbers[3], numbers[4], numbers[5]
@@ -49,7 +49,7 @@ func parsePosition(text string) (*position, error) {
 	return &parsed, nil
 }
 
-// String repeats the third number as the seventh. Every client rejects a position with six.
+// String repeats the third number as the seventh. Only the last release needs it.
 func (p position) String() string {
 	text := fmt.Sprintf("%d@%d@%d", p.seq, p.createdS, p.stored.Unix())
 	if p.anchor == unknownAnchor {

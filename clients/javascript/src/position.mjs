@@ -34,7 +34,7 @@ export function startAt(seq, createdS, storedMs, floor) {
  * @returns {Position}
  */
 export function parsePosition(text) {
-  if (!/^\d+@\d+(@\d+((@\d+){4})?)?$/.test(text)) {
+  if (!/^\d+@\d+(@\d+((@\d+){3,4})?)?$/.test(text)) {
     throw new TypeError(`${JSON.stringify(text)} is not a position that this client has returned`);
   }
   const [seq, created, stored = created, anchor, anchorNs = "0", floor = seq] = text.split("@");
@@ -50,7 +50,7 @@ export function parsePosition(text) {
 }
 
 /**
- * The seventh number repeats the third. Every client rejects a position with six.
+ * The seventh number repeats the third. Only the last release needs it.
  *
  * @param {Position} position
  */

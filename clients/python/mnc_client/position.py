@@ -34,7 +34,7 @@ class Position:
         """Read a position that a client has yielded. Raises ValueError for any other text."""
         is_numbers = re.fullmatch(r"[0-9]+(@[0-9]+)*", text)
         match [int(each) for each in text.split("@")] if is_numbers else []:
-            case [seq, created_s, stored_s, anchor, anchor_ns, floor, _]:
+            case [seq, created_s, stored_s, anchor, anchor_ns, floor, *rest] if len(rest) <= 1:
                 # Only the previous process knew how many messages were still pending below the
                 # floor, so removals there can no longer be excused.
                 floor = 0 if anchor and seq < floor else floor
@@ -49,7 +49,7 @@ class Position:
         stored_s = self.stored_ns // NS
         numbers = [self.seq, self.created_s, stored_s]
         if self.anchor is not None:
-            # The seventh number repeats the third. Every client rejects a position with six.
+            # The seventh number repeats the third. Only the last release needs it.
             numbers += [self.anchor, self.anchor_ns, self.floor, stored_s]
         return "@".join(map(str, numbers))
 

@@ -26,7 +26,7 @@ export function startAt(seq: number, createdS: number, storedMs: number, floor: 
  */
 export function parsePosition(text: string): Position;
 /**
- * The seventh number repeats the third. Every client rejects a position with six.
+ * The seventh number repeats the third. Only the last release needs it.
  *
  * @param {Position} position
  */
