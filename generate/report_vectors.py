@@ -14,7 +14,7 @@ _VIEW: Final[Mapping[str, object]] = {
     "note": "",
     "server_time": "T",
     "deliveries": 9,
-    "floor_seq": 0,
+    "ack_floor_seq": 0,
     "unacknowledged": 2,
     "pin": "p",
     "own_delivery": 9,
@@ -70,8 +70,8 @@ _SCENARIOS: Final[Mapping[str, Sequence[_Step]]] = {
         *(_note(15, f"1=E all_fail=1 {_IDLE}"), _succeed(20), _note(30, f"w1=E w2=E {_BUSY}")),
     ],
     "a failure right after a skip suggests an outage, unless the document is the same": [
-        *(_fail(1), _fail(2, key="1"), _note(15, f"2=E unsure=2 {_IDLE}", floor_seq=1)),
-        *(_fail(3), _note(20, f"3=E all_fail=1 {_IDLE}", floor_seq=2)),
+        *(_fail(1), _fail(2, key="1"), _note(15, f"2=E unsure=2 {_IDLE}", ack_floor_seq=1)),
+        *(_fail(3), _note(20, f"3=E all_fail=1 {_IDLE}", ack_floor_seq=2)),
     ],
     "a successor keeps the count": [
         _note(0, _OLD, note=_OLD, held=None),

@@ -96,7 +96,7 @@ func newAudit(stream, subject string, start *position, complete bool, state *str
 // open begins with a new consumer on the stream's leader, and returns its first sequence number.
 func (a *audit) open(state *streamState) int64 {
 	if a.isNew {
-		a.position = position{createdS: state.Created.Unix(), stored: state.Now, floor: state.State.LastSeq}
+		a.position = position{createdS: state.Created.Unix(), stored: state.Now, preexistingSeq: state.State.LastSeq}
 	}
 	a.state, a.opened, a.quietStates = state, state, []*streamState{state}
 	a.hasReadAnchor, a.isSettled, a.pending = false, false, 0
@@ -167,7 +167,7 @@ func (a *audit) judgeMessages(r *round, messages []*message) verdict {
 		return a.suspect(fmt.Sprintf("message %d was removed before it was read", l.previous))
 	case a.isShort(first, isEmpty):
 		return a.suspect(reasonShort)
-	case !isEmpty && a.hasShrunk(first):
+	case !isEmpty && a.hasPendingDropped(first):
 		return verdict{kind: reopen, reason: "pending messages were removed"}
 	case !isEmpty || !a.isSettled:
 		if v := a.examine(r, l, isEmpty); v.kind != accept {
@@ -203,7 +203,7 @@ func (a *audit) judgeSilence(r *round) verdict {
 func (a *audit) passSilence(r *round, earlier *streamState) verdict {
 	end := earlier.State.LastSeq
 	if a.isNew {
-		a.position.seq, a.position.floor = end, end
+		a.position.seq, a.position.preexistingSeq = end, end
 	}
 	isEmpty := end == a.position.seq
 	isShort := a.backlog > 0 && end >= a.backlogEnd
@@ -243,7 +243,10 @@ func (a *audit) passSilence(r *round, earlier *streamState) verdict {
 // begin starts a new follower at its first message, whatever was removed before that.
 func (a *audit) begin(first *message, l link) {
 	s, seq := a.state, first.seq-1
-	a.position = position{seq: seq, createdS: s.Created.Unix(), stored: first.stored(), floor: max(a.position.floor, seq)}
+	a.position = position{
+		seq: seq, createdS: s.Created.Unix(), stored: first.stored(),
+		preexistingSeq: max(a.position.preexistingSeq, seq),
+	}
 	// The server miscounts pending messages if the oldest ones are removed as it starts.
 	isExact := !s.isExpired(first.stored().Add(-time.Second)) && s.State.FirstSeq == a.opened.State.FirstSeq
 	isCountable := strings.HasPrefix(a.subject, a.stream+".") && (isExact || l.events == a.subject)
@@ -285,7 +288,7 @@ func (a *audit) trace(messages []*message, isFirstGapEmpty bool) (deliveries []d
 		l, isEmpty := linkOf(m, a.stream), isFirstGapEmpty
 		if index > 0 {
 			isEmpty = m.seq == p.seq+1 || (l.events == a.subject && l.previous == p.anchor)
-			if (a.isBroken(l) && !a.isSuperseded(m)) || (!isEmpty && a.hasShrunk(m)) || a.isShort(m, isEmpty) {
+			if (a.isBroken(l) && !a.isSuperseded(m)) || (!isEmpty && a.hasPendingDropped(m)) || a.isShort(m, isEmpty) {
 				break
 			}
 		}
@@ -355,7 +358,7 @@ func (a *audit) isAnchor(l link) bool {
 
 // isBroken says whether a link refers to an event that should have been delivered, and wasn't.
 func (a *audit) isBroken(l link) bool {
-	if l.previous <= a.position.floor || !covers(a.subject, l.events) {
+	if l.previous <= a.position.preexistingSeq || !covers(a.subject, l.events) {
 		return false
 	}
 	if l.events == a.subject {
@@ -381,7 +384,7 @@ func (a *audit) isSuperseded(m *message) bool {
 	return a.state.isCompacted() && (key == "" || slices.ContainsFunc(strings.Split(m.Subject(), "."), isKey))
 }
 
-func (a *audit) hasShrunk(m *message) bool {
+func (a *audit) hasPendingDropped(m *message) bool {
 	return m.pending()+1 < a.pending && !a.state.removesSingleMessages()
 }
 
@@ -434,7 +437,7 @@ func (a *audit) overtaken() string {
 	isRoutine := s.removesSingleMessages() && !s.evicts() && a.hasAccepted
 	knownSeq := p.seq
 	if p.anchor <= 0 {
-		knownSeq = max(p.seq, p.floor)
+		knownSeq = max(p.seq, p.preexistingSeq)
 	}
 	if s.State.FirstSeq > knownSeq+1 && !isRoutine {
 		return fmt.Sprintf("a limit or a purge has removed the messages before %d", s.State.FirstSeq)

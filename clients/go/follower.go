@@ -283,7 +283,7 @@ func (r *reader) open(ctx context.Context) (*consumer, error) {
 			return nil, err
 		}
 		end := now.State.LastSeq
-		r.start = &position{seq: end, createdS: now.Created.Unix(), stored: now.Now, anchor: unknownAnchor, floor: end}
+		r.start = &position{seq: end, createdS: now.Created.Unix(), stored: now.Now, anchor: unknownAnchor, preexistingSeq: end}
 	}
 	if r.audit == nil && r.collection != "" {
 		if _, err := r.describe(ctx); err != nil {
@@ -470,7 +470,7 @@ func (r *reader) checkFilter() error {
 	}
 	start.seq, r.start, r.audit = 0, &start, nil
 	if start.anchor == unknownAnchor {
-		start.seq = start.floor
+		start.seq = start.preexistingSeq
 	}
 	return unavailable("mnc publishes the collection to other subjects than the follower reads; resubscribing")
 }

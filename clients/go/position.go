@@ -20,7 +20,7 @@ type position struct {
 	anchorNs int64     // the anchor's timestamp, which identifies it if numbers are reused; 0 once it is gone
 	// The stream's end when the consumer started without a position. Messages up to here may have
 	// been removed before that start, which is not a loss.
-	floor int64
+	preexistingSeq int64
 }
 
 // unknownAnchor is the anchor of a position with only two or three numbers.
@@ -41,10 +41,10 @@ func parsePosition(text string) (*position, error) {
 	stored := time.Unix(numbers[min(2, len(numbers)-1)], 0)
 	parsed := position{numbers[0], numbers[1], stored, unknownAnchor, 0, numbers[0]}
 	if len(numbers) > 3 {
-		parsed.anchor, parsed.anchorNs, parsed.floor = numbers[3], numbers[4], numbers[5]
+		parsed.anchor, parsed.anchorNs, parsed.preexistingSeq = numbers[3], numbers[4], numbers[5]
 	}
-	if parsed.anchor > 0 && parsed.seq < parsed.floor {
-		parsed.floor = 0 // the consumer that knew how many messages were left below the floor is gone
+	if parsed.anchor > 0 && parsed.seq < parsed.preexistingSeq {
+		parsed.preexistingSeq = 0 // the consumer that knew how many messages were left below preexistingSeq is gone
 	}
 	return &parsed, nil
 }
@@ -55,11 +55,11 @@ func (p position) String() string {
 	if p.anchor == unknownAnchor {
 		return text
 	}
-	return fmt.Sprintf("%s@%d@%d@%d@%d", text, p.anchor, p.anchorNs, p.floor, p.stored.Unix())
+	return fmt.Sprintf("%s@%d@%d@%d@%d", text, p.anchor, p.anchorNs, p.preexistingSeq, p.stored.Unix())
 }
 
 // accountsFor says whether nothing was missed if the collection's last event is eventSeq.
 func (p position) accountsFor(eventSeq int64) bool {
-	isBeforeStart := p.anchor <= eventSeq && eventSeq <= p.floor && (p.anchor <= 0 || p.floor <= p.seq)
+	isBeforeStart := p.anchor <= eventSeq && eventSeq <= p.preexistingSeq && (p.anchor <= 0 || p.preexistingSeq <= p.seq)
 	return eventSeq == p.anchor || isBeforeStart
 }

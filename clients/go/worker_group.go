@@ -54,10 +54,10 @@ type markers struct {
 // group stands for a worker's consumers. After join, only the description and lastLook change, so
 // the group needs no lock.
 type group struct {
-	options  *workerOptions
-	startSeq uint64 // 0 for a start from now, until the stream has answered
-	floorSeq int64  // the stream's end when the worker was created; what was removed before is not a loss
-	ackWait  time.Duration
+	options        *workerOptions
+	startSeq       uint64 // 0 for a start from now, until the stream has answered
+	preexistingSeq int64  // the stream's end when the worker was created; what was removed before is not a loss
+	ackWait        time.Duration
 	// An unpartitioned worker has one partition, whose pattern lists its filters with spaces.
 	partitions        partitions
 	consumers         []*durable
@@ -132,7 +132,7 @@ func (g *group) admits(event *message) bool {
 	if g.partitions.count > 1 {
 		return seqIn(event, "Mnc-Other-Partitions") < g.startSeq && g.partitions.fit(event)
 	}
-	if othersSeq := seqIn(event, "Mnc-Other-Subjects"); int64(othersSeq) <= g.floorSeq || othersSeq < g.startSeq {
+	if othersSeq := seqIn(event, "Mnc-Other-Subjects"); int64(othersSeq) <= g.preexistingSeq || othersSeq < g.startSeq {
 		return true
 	}
 	// `mnc workers repartition` can't read again what a stream removes after its delivery.
@@ -326,8 +326,8 @@ func (g *group) tryJoin(ctx context.Context, a *api) ([]*consumerState, error) {
 	if err := g.checkFit(noted); err != nil {
 		return nil, err
 	}
-	if g.floorSeq, err = strconv.ParseInt(noted["mnc.floor"], 10, 64); err != nil && first.consumerSeq == 0 {
-		g.floorSeq = g.stream().State.LastSeq
+	if g.preexistingSeq, err = strconv.ParseInt(noted["mnc.floor"], 10, 64); err != nil && first.consumerSeq == 0 {
+		g.preexistingSeq = g.stream().State.LastSeq
 	}
 	g.startSeq, g.ackWait = max(first.config.OptStartSeq, 1), first.config.AckWait
 	if err := g.passRemovedEvents(ctx, a); err != nil {
@@ -354,7 +354,7 @@ func (g *group) passRemovedEvents(ctx context.Context, a *api) error {
 		return nil
 	}
 	othersSeq := known.history.othersUntilSeq
-	if othersSeq < g.startSeq || int64(othersSeq) > g.floorSeq {
+	if othersSeq < g.startSeq || int64(othersSeq) > g.preexistingSeq {
 		return nil
 	}
 	first, err := a.firstAfter(ctx, known.subject, int64(g.startSeq)-1)
@@ -454,8 +454,8 @@ func (g *group) createFirst(ctx context.Context, a *api) (*consumerState, error)
 	if g.kinship() == newStream {
 		g.startSeq = 1 // also for a replica that was still waiting to join
 	}
-	if g.floorSeq = g.stream().State.LastSeq; g.startSeq > uint64(g.floorSeq)+1 {
-		return nil, fmt.Errorf("the start is beyond the stream's last sequence %d", g.floorSeq)
+	if g.preexistingSeq = g.stream().State.LastSeq; g.startSeq > uint64(g.preexistingSeq)+1 {
+		return nil, fmt.Errorf("the start is beyond the stream's last sequence %d", g.preexistingSeq)
 	}
 	if err := g.passRemovedEvents(ctx, a); err != nil {
 		return nil, err
@@ -544,7 +544,7 @@ func (g *group) identity() map[string]string {
 
 func (g *group) create(ctx context.Context, a *api, number int) (*consumerState, error) {
 	consumer, metadata := g.newDurable(number), g.identity()
-	metadata["mnc.floor"], metadata[orderNote] = strconv.FormatInt(g.floorSeq, 10), g.order()
+	metadata["mnc.floor"], metadata[orderNote] = strconv.FormatInt(g.preexistingSeq, 10), g.order()
 	config := configFields{
 		"durable_name": consumer.name, "ack_policy": "explicit", "ack_wait": g.ackWait,
 		"max_ack_pending": g.options.Window, "metadata": metadata,

@@ -209,13 +209,13 @@ func (w *lossWatch) checkGap(ctx context.Context, a *api, suspected suspectedLos
 		return "", err
 	}
 	lacksLinks := w.options.selection.hasGlobs || slices.Contains(links, link{})
-	if lacksLinks && (suspected.kind == lossShrunk || !state.hasMarkers()) {
+	if lacksLinks && (suspected.kind == lossBacklog || !state.hasMarkers()) {
 		links = append(links, link{w.group.allEvents(), state.State.FirstSeq - 1})
 	}
-	isExcused := func(l link) bool {
-		return l.previous <= suspected.seq || (suspected.kind != lossShrunk && l.previous <= w.group.floorSeq)
+	isIgnored := func(l link) bool {
+		return l.previous <= suspected.seq || (suspected.kind != lossBacklog && l.previous <= w.group.preexistingSeq)
 	}
-	return w.describeGaps(suspected.seq, slices.DeleteFunc(links, isExcused)...), nil
+	return w.describeGaps(suspected.seq, slices.DeleteFunc(links, isIgnored)...), nil
 }
 
 // linkAfter returns the link of the collection's first event after seq, or else of its marker.

@@ -16,10 +16,10 @@ const progressNote = "mnc.progress"
 type lossKind int
 
 const (
-	lossGap    lossKind = iota // this replica saw no deliveries for a range of sequence numbers
-	lossShrunk                 // the backlog has shrunk by more than was delivered
-	lossLink                   // link refers to a missing event
-	lossTail                   // a server may have lost the stream's end, including the message of storedNs
+	lossGap     lossKind = iota // this replica saw no deliveries for a range of sequence numbers
+	lossBacklog                 // the backlog has shrunk by more than was delivered
+	lossLink                    // link refers to a missing event
+	lossTail                    // a server may have lost the stream's end, including the message of storedNs
 )
 
 // suspectedLoss is a reason to suspect that events after seq were never delivered.
@@ -38,7 +38,7 @@ type progress struct {
 	suspectedLosses           []suspectedLoss
 	consumerSeq, seq, backlog int64
 	lastSeq, lastNs           int64 // identify the latest message that was delivered here
-	floorSeq                  int64
+	preexistingSeq            int64
 	unseenSeq                 int64            // events up to here may have gone to other replicas
 	lastEvents                map[string]int64 // each collection's last delivered event since unseenSeq, by subject filter
 	isExact                   bool
@@ -54,14 +54,14 @@ func notedProgress(state *consumerState) *progress {
 	return &p
 }
 
-func newProgress(state *consumerState, all []*consumerState, floorSeq int64) *progress {
+func newProgress(state *consumerState, all []*consumerState, preexistingSeq int64) *progress {
 	p := notedProgress(state)
 	if p == nil {
 		p = &progress{seq: state.deliveredSeq, backlog: state.undelivered}
 	}
-	p.floorSeq, p.lastEvents = floorSeq, map[string]int64{}
+	p.preexistingSeq, p.lastEvents = preexistingSeq, map[string]int64{}
 	if p.seq < p.lastSeq { // the replica returned messages, or ended before a check
-		p.suspectedLosses = []suspectedLoss{{kind: lossShrunk, seq: p.seq}}
+		p.suspectedLosses = []suspectedLoss{{kind: lossBacklog, seq: p.seq}}
 	}
 	p.jump(state.consumerSeq, max(p.seq, p.lastSeq))
 	seq := p.seq
@@ -96,11 +96,11 @@ func (p *progress) jump(consumerSeq, seq int64) {
 }
 
 func (p *progress) count(consumerSeq, backlog int64) {
-	isShrunk := func(it suspectedLoss) bool { return it.kind == lossShrunk }
+	isOfBacklog := func(it suspectedLoss) bool { return it.kind == lossBacklog }
 	if deliveries := consumerSeq - p.consumerSeq; deliveries < 0 { // the consumer was reset
 		p.lastSeq, p.lastNs = 0, 0
-	} else if backlog+deliveries < p.backlog && !slices.ContainsFunc(p.suspectedLosses, isShrunk) {
-		p.suspectedLosses = append(p.suspectedLosses, suspectedLoss{kind: lossShrunk, seq: p.seq})
+	} else if backlog+deliveries < p.backlog && !slices.ContainsFunc(p.suspectedLosses, isOfBacklog) {
+		p.suspectedLosses = append(p.suspectedLosses, suspectedLoss{kind: lossBacklog, seq: p.seq})
 	}
 	p.backlog = backlog
 }
@@ -114,7 +114,7 @@ func (p *progress) deliver(m *message, l link) {
 		p.jump(m.consumerSeq(), m.seq)
 		p.isExact = isFirst
 	case isFirst && p.isExact:
-		if received := max(p.lastEvents[l.events], p.unseenSeq); l.previous > max(received, p.floorSeq) {
+		if received := max(p.lastEvents[l.events], p.unseenSeq); l.previous > max(received, p.preexistingSeq) {
 			p.suspectedLosses = append(p.suspectedLosses, suspectedLoss{kind: lossLink, seq: received, link: l})
 		}
 	case isFirst:

@@ -83,7 +83,7 @@ func (r *replica) join() error {
 	r.options.State.enter(WorkerRunning, nil)
 	states, err := r.group.join(r.running)
 	for number, state := range states {
-		p := newPartition(r, number, state, newProgress(state, states, r.group.floorSeq))
+		p := newPartition(r, number, state, newProgress(state, states, r.group.preexistingSeq))
 		r.partitions, r.windows = append(r.partitions, p), append(r.windows, p.window)
 	}
 	concurrency := r.options.Concurrency

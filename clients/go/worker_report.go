@@ -41,7 +41,7 @@ var (
 type reportView struct {
 	partition, unacknowledged     int
 	note, serverTime, pin, ownPin string
-	deliveries, floorSeq          int64
+	deliveries, ackFloorSeq       int64
 	ownDelivery                   int64            // the number of the last delivery to this replica
 	held                          map[int64]*entry // the unacknowledged messages; nil unless this replica has them all
 	slow                          []int64          // the first message and the size of the oldest call that has outlasted report.slow
@@ -211,7 +211,7 @@ func (r *report) compose(v reportView, now time.Time) string {
 
 func (r *report) forgetSettled(v reportView) {
 	maps.DeleteFunc(r.failures, func(seq int64, f *failedChange) bool {
-		return f.partition == v.partition && (seq <= v.floorSeq || (v.held != nil && v.held[seq] == nil))
+		return f.partition == v.partition && (seq <= v.ackFloorSeq || (v.held != nil && v.held[seq] == nil))
 	})
 }
 

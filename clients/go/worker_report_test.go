@@ -65,7 +65,7 @@ func replayReportStep(t *testing.T, r *report, step []byte) {
 		var fields json.RawMessage
 		var v reportView
 		unpack(step, &name, &fields, &at, &text)
-		unpack(fields, &v.partition, &v.note, &v.serverTime, &v.deliveries, &v.floorSeq, &v.unacknowledged,
+		unpack(fields, &v.partition, &v.note, &v.serverTime, &v.deliveries, &v.ackFloorSeq, &v.unacknowledged,
 			&v.pin, &v.ownDelivery, &v.ownPin, &seqs, &v.slow, &v.barrier)
 		if seqs != nil {
 			v.held = map[int64]*entry{}

@@ -47,7 +47,7 @@ func (p *partition) writeReport(ctx context.Context, a *api) error {
 func (p *partition) view(state *consumerState) reportView {
 	v := reportView{
 		partition: p.attempts.number, note: state.config.Metadata[reportNote], serverTime: state.serverTime,
-		deliveries: state.consumerSeq, floorSeq: state.acknowledgedSeq, unacknowledged: state.unacknowledged,
+		deliveries: state.consumerSeq, ackFloorSeq: state.acknowledgedSeq, unacknowledged: state.unacknowledged,
 		pin: state.pin, ownDelivery: p.window.consumerSeq, ownPin: p.window.pin,
 	}
 	if p.window.mode == windowComplete {

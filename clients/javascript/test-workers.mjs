@@ -182,7 +182,7 @@ for (const concurrency of [1, 2]) {
 
 // The scenarios of generate/report_vectors.py.
 const VIEW = [
-  ...["partition", "note", "serverTime", "deliveries", "floorSeq", "unacknowledged", "pin"],
+  ...["partition", "note", "serverTime", "deliveries", "ackFloorSeq", "unacknowledged", "pin"],
   ...["ownDelivery", "ownPin", "held", "slow", "barrier"],
 ];
 assert.ok(reports.length);

@@ -160,7 +160,7 @@ export class Audit {
     }
     const isEmpty = first.seq === this.position.seq + 1 || this.#bridges(link);
     if (this.#isShort(first, isEmpty)) return this.#suspect(SHORT);
-    if (!isEmpty && this.#hasShrunk(first)) {
+    if (!isEmpty && this.#hasPendingDropped(first)) {
       return { kind: "reopen", reason: "pending messages were removed" };
     }
     const objection = isEmpty && this.#isSettled ? null : this.#examine(round, link, isEmpty);
@@ -197,7 +197,7 @@ export class Audit {
    */
   #passSilence(round, earlier) {
     const end = earlier.lastSeq;
-    if (this.#isNew) this.position = { ...this.position, seq: end, floor: end };
+    if (this.#isNew) this.position = { ...this.position, seq: end, preexistingSeq: end };
     const isEmpty = end === this.position.seq;
     const isShort = this.#backlog > 0 && end >= this.#backlogEnd;
     const suspectsLoss =
@@ -234,7 +234,7 @@ export class Audit {
   #begin(first, link) {
     const { state } = this;
     const [seq, storedMs] = [first.seq - 1, toMs(first.timestampNanos)];
-    this.position = startAt(seq, state.createdS, storedMs, Math.max(this.position.floor, seq));
+    this.position = startAt(seq, state.createdS, storedMs, Math.max(this.position.preexistingSeq, seq));
     // The server miscounts pending messages if the oldest ones are removed as it starts.
     const isExact = !state.isExpired(storedMs - 1000) && state.firstSeq === this.#opened.firstSeq;
     const isCountable =
@@ -289,7 +289,7 @@ export class Audit {
         (index ? message.seq === this.position.seq + 1 : isFirstGapEmpty) ||
         (link.events === this.subject && link.previous === anchor);
       if (index && this.#isBroken(link, anchor) && !this.#isSuperseded(message)) break;
-      if ((index && !isEmpty && this.#hasShrunk(message)) || this.#isShort(message, isEmpty)) break;
+      if ((index && !isEmpty && this.#hasPendingDropped(message)) || this.#isShort(message, isEmpty)) break;
       if (this.#backlog) {
         this.#hasBacklogGap ||= !isEmpty;
         this.#backlog = message.seq > this.#backlogEnd ? 0 : this.#backlog - 1;
@@ -363,7 +363,7 @@ export class Audit {
    * @param {number} anchor
    */
   #isBroken({ events, previous }, anchor) {
-    if (previous <= this.position.floor || !covers(this.subject, events)) return false;
+    if (previous <= this.position.preexistingSeq || !covers(this.subject, events)) return false;
     if (events === this.subject) return previous > anchor;
     // A marker may spell the filter differently than the events do, so try every collection.
     const received = Math.max(this.#lastEvents.get(events) ?? 0, this.#baseline);
@@ -391,7 +391,7 @@ export class Audit {
   }
 
   /** @param {JsMsg} message */
-  #hasShrunk({ info }) {
+  #hasPendingDropped({ info }) {
     return info.pending + 1 < this.#pending && !this.state.removesSingleMessages;
   }
 
@@ -438,7 +438,7 @@ export class Audit {
     }
     // In a key-value bucket, the first message is gone whenever its key gets a new value.
     const isRoutine = state.removesSingleMessages && !state.evicts && this.#hasAccepted;
-    const knownSeq = position.anchor ? position.seq : Math.max(position.seq, position.floor);
+    const knownSeq = position.anchor ? position.seq : Math.max(position.seq, position.preexistingSeq);
     if (state.firstSeq <= knownSeq + 1 || isRoutine) return "";
     return `a limit or a purge has removed the messages before ${state.firstSeq}`;
   }

@@ -339,8 +339,8 @@ export class Reader {
     const subject = this.publication?.subject ?? this.subject;
     if (!this.followsMarker || subject === this.subject) return;
     if (this.#hasRead(audit)) throw this.#lost(audit, "NATS_SUBJECT has changed");
-    const { anchor, floor } = audit.position;
-    this.start = { ...audit.position, seq: anchor === null ? floor : 0 };
+    const { anchor, preexistingSeq } = audit.position;
+    this.start = { ...audit.position, seq: anchor === null ? preexistingSeq : 0 };
     this.#audit = null;
     throw new UnavailableError(
       "mnc publishes the collection to other subjects than the follower reads; resubscribing",

@@ -14,7 +14,7 @@ import { isTransient, toMs } from "./delivery.mjs";
  * @property {number | null} anchor The last delivered event: 0 if there was none, null if unknown.
  * @property {bigint} anchorNs The anchor's timestamp, which identifies it if numbers are reused; 0
  *   once the anchor is known to have been removed.
- * @property {number} floor The stream's end when the consumer started without a position. Messages
+ * @property {number} preexistingSeq The stream's end when the consumer started without a position. Messages
  *   up to here may have been removed before that start, which is not a loss.
  */
 
@@ -22,11 +22,11 @@ import { isTransient, toMs } from "./delivery.mjs";
  * @param {number} seq
  * @param {number} createdS
  * @param {number} storedMs
- * @param {number} floor
+ * @param {number} preexistingSeq
  * @returns {Position}
  */
-export function startAt(seq, createdS, storedMs, floor) {
-  return { seq, createdS, storedMs, anchor: 0, anchorNs: 0n, floor };
+export function startAt(seq, createdS, storedMs, preexistingSeq) {
+  return { seq, createdS, storedMs, anchor: 0, anchorNs: 0n, preexistingSeq };
 }
 
 /**
@@ -37,15 +37,15 @@ export function parsePosition(text) {
   if (!/^\d+@\d+(@\d+((@\d+){3,4})?)?$/.test(text)) {
     throw new TypeError(`${JSON.stringify(text)} is not a position that this client has returned`);
   }
-  const [seq, created, stored = created, anchor, anchorNs = "0", floor = seq] = text.split("@");
+  const [seq, created, stored = created, anchor, anchorNs = "0", preexistingSeq = seq] = text.split("@");
   return {
     seq: Number(seq),
     createdS: Number(created),
     storedMs: Number(stored) * 1000,
     anchor: anchor === undefined ? null : Number(anchor),
     anchorNs: BigInt(anchorNs),
-    // The consumer that knew how many messages were left below the floor is gone.
-    floor: Number(anchor) > 0 && Number(seq) < Number(floor) ? 0 : Number(floor),
+    // The consumer that knew how many messages were left below preexistingSeq is gone.
+    preexistingSeq: Number(anchor) > 0 && Number(seq) < Number(preexistingSeq) ? 0 : Number(preexistingSeq),
   };
 }
 
@@ -54,9 +54,9 @@ export function parsePosition(text) {
  *
  * @param {Position} position
  */
-export function formatPosition({ seq, createdS, storedMs, anchor, anchorNs, floor }) {
+export function formatPosition({ seq, createdS, storedMs, anchor, anchorNs, preexistingSeq }) {
   const storedS = Math.floor(storedMs / 1000);
-  const rest = anchor === null ? [] : [anchor, anchorNs, floor, storedS];
+  const rest = anchor === null ? [] : [anchor, anchorNs, preexistingSeq, storedS];
   return [seq, createdS, storedS, ...rest].join("@");
 }
 
@@ -79,7 +79,8 @@ export function advance(position, message) {
  * @param {Position} position
  * @param {number} eventSeq
  */
-export function accountsFor({ seq, anchor, floor }, eventSeq) {
-  const isBeforeStart = (anchor ?? 0) <= eventSeq && eventSeq <= floor && (!anchor || floor <= seq);
+export function accountsFor({ seq, anchor, preexistingSeq }, eventSeq) {
+  const isBeforeStart =
+    (anchor ?? 0) <= eventSeq && eventSeq <= preexistingSeq && (!anchor || preexistingSeq <= seq);
   return eventSeq === anchor || isBeforeStart;
 }

@@ -25,7 +25,7 @@ class Position:
     anchor_ns: int = 0
     """The anchor's timestamp, or 0 once the anchor is known to have been removed. A restored stream
     reuses sequence numbers, but not timestamps."""
-    floor: int = 0
+    preexisting_seq: int = 0
     """The stream's last sequence number when the consumer started without a position. Messages up
     to there may have been removed before the consumer existed, which is not a loss."""
 
@@ -34,15 +34,17 @@ class Position:
         """Read a position that a client has yielded. Raises ValueError for any other text."""
         is_numbers = re.fullmatch(r"[0-9]+(@[0-9]+)*", text)
         match [int(each) for each in text.split("@")] if is_numbers else []:
-            case [seq, created_s, stored_s, anchor, anchor_ns, floor, *rest] if len(rest) <= 1:
-                # Only the previous process knew how many messages were still pending below the
-                # floor, so removals there can no longer be excused.
-                floor = 0 if anchor and seq < floor else floor
-                return cls(seq, created_s, stored_s * NS, anchor, anchor_ns, floor)
+            case [seq, created_s, stored_s, anchor, anchor_ns, preexisting_seq, *rest] if (
+                len(rest) <= 1
+            ):
+                # Only the previous process knew how many preexisting messages were still pending,
+                # so removals among them can no longer be ignored.
+                preexisting_seq = 0 if anchor and seq < preexisting_seq else preexisting_seq
+                return cls(seq, created_s, stored_s * NS, anchor, anchor_ns, preexisting_seq)
             case [seq, created_s, stored_s]:
-                return cls(seq, created_s, stored_s * NS, anchor=None, floor=seq)
+                return cls(seq, created_s, stored_s * NS, anchor=None, preexisting_seq=seq)
             case [seq, created_s]:
-                return cls(seq, created_s, created_s * NS, anchor=None, floor=seq)
+                return cls(seq, created_s, created_s * NS, anchor=None, preexisting_seq=seq)
         raise ValueError(f"{text!r} is not a position that this client has returned")
 
     def __str__(self) -> str:
@@ -50,14 +52,14 @@ class Position:
         numbers = [self.seq, self.created_s, stored_s]
         if self.anchor is not None:
             # The seventh number repeats the third. Only the last release needs it.
-            numbers += [self.anchor, self.anchor_ns, self.floor, stored_s]
+            numbers += [self.anchor, self.anchor_ns, self.preexisting_seq, stored_s]
         return "@".join(map(str, numbers))
 
     def accounts_for(self, event_seq: int) -> bool:
         """Return whether nothing was missed if the collection's last event is `event_seq`."""
         anchor = self.anchor or 0
-        is_before_start = anchor <= event_seq <= self.floor and (
-            not anchor or self.floor <= self.seq
+        is_before_start = anchor <= event_seq <= self.preexisting_seq and (
+            not anchor or self.preexisting_seq <= self.seq
         )
         return event_seq == self.anchor or is_before_start
 

@@ -103,9 +103,9 @@ def test_after_a_revert_the_events_name_what_a_worker_without_partitions_has_mis
         history, _ = _publish((shape, 20), (between, 30), (shape, 0))
         expected = "Mnc-Other-Subjects: 50\r\n" if is_missed else ""
         assert history.header_lines(whole) == expected, between
-        for floor_seq in (20, 50):
-            worker = listed(subject=whole, notes={"mnc.floor": str(floor_seq)})
-            assert bool(missed(worker, history)) == (is_missed and floor_seq < 50), between
+        for preexisting_seq in (20, 50):
+            worker = listed(subject=whole, notes={"mnc.floor": str(preexisting_seq)})
+            assert bool(missed(worker, history)) == (is_missed and preexisting_seq < 50), between
 
         unused, _ = _publish((shape, 20), (between, 0), (shape, 0))
         assert not unused.header_lines(whole), between
@@ -147,14 +147,18 @@ def test_a_new_worker_has_a_gap_only_if_it_receives_events_from_before_the_other
 
 
 @pytest.mark.parametrize(
-    ("floor_seq", "first_seq", "is_missed"), [(20, 99, True), (50, 1, True), (50, 51, False)]
+    ("preexisting_seq", "first_seq", "is_missed"), [(20, 99, True), (50, 1, True), (50, 51, False)]
 )
 def test_a_worker_with_partitions_misses_other_partitions_although_its_filters_match_some(
-    floor_seq, first_seq, is_missed
+    preexisting_seq, first_seq, is_missed
 ):
     """Events from before its creation only matter while the stream has them."""
     history, _ = _publish(("8", 20), ("4", 30), ("8", 5))
-    notes = {"mnc.filter": "cs.users.{partition}", "mnc.count": "8", "mnc.floor": str(floor_seq)}
+    notes = {
+        "mnc.filter": "cs.users.{partition}",
+        "mnc.count": "8",
+        "mnc.floor": str(preexisting_seq),
+    }
     assert bool(missed(listed(notes=notes), history, first_seq=first_seq)) == is_missed
 
 

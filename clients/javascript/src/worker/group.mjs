@@ -42,7 +42,7 @@ export class Group {
   /** An unpartitioned worker has one partition, whose pattern lists its filters with spaces. */
   partitions = new Partitions("", 1);
   /** The stream's end when the worker was created. What was removed before is not a loss. */
-  floorSeq = 0;
+  preexistingSeq = 0;
   /** Whether the replica has rejoined in a new stream. */
   isStreamRecreated = false;
   /** @type {Map<string, Publication>} Of the named collections, as far as they have markers. */
@@ -170,7 +170,7 @@ export class Group {
       return othersSeq < this.#startSeq && this.partitions.fit(event);
     }
     const othersSeq = Number(event.headers?.get("Mnc-Other-Subjects") || 0);
-    if (othersSeq <= this.floorSeq || othersSeq < this.#startSeq) return true;
+    if (othersSeq <= this.preexistingSeq || othersSeq < this.#startSeq) return true;
     // `mnc workers repartition` can't read again what a stream removes after its delivery.
     return this.partitions.pattern === `${this.stream}.>` || !this.streamState.keepsReadMessages;
   }
@@ -312,11 +312,11 @@ export class Group {
     const {
       "mnc.filter": pattern = "",
       "mnc.count": count = 1,
-      "mnc.floor": floor,
+      "mnc.floor": preexistingSeq,
     } = first.metadata;
     this.partitions = new Partitions(pattern, Number(count), first.metadata["mnc.field"]);
     this.#checkFit(first.metadata);
-    this.floorSeq = Number(floor ?? (first.consumerSeq ? 0 : this.streamState.lastSeq));
+    this.preexistingSeq = Number(preexistingSeq ?? (first.consumerSeq ? 0 : this.streamState.lastSeq));
     this.#startSeq = first.config.opt_start_seq ?? 1;
     await this.#passRemovedEvents(api);
     this.ackWaitMs = (first.config.ack_wait ?? 0) / NS_PER_MS;
@@ -337,7 +337,7 @@ export class Group {
   async #passRemovedEvents(api) {
     const known = this.publications.get(this.#options.selection.text);
     const othersSeq = known?.history?.othersUntilSeq ?? 0;
-    if (!known || othersSeq < this.#startSeq || othersSeq > this.floorSeq) return;
+    if (!known || othersSeq < this.#startSeq || othersSeq > this.preexistingSeq) return;
     const first = await firstAfter(api, known.subject, this.#startSeq - 1);
     if (!first || first.seq > othersSeq) this.#startSeq = othersSeq + 1;
   }
@@ -427,9 +427,9 @@ export class Group {
     if (this.#isRejoining || this.#hasWaited) await this.#describe(api);
     this.#checkNotDeleted(this.consumers[0]);
     if (this.#kinship === "new") this.#startSeq = 1; // also for a replica that was waiting to join
-    this.floorSeq = this.streamState.lastSeq;
-    if (this.#startSeq > this.floorSeq + 1) {
-      throw new RangeError(`the start is beyond the stream's last sequence ${this.floorSeq}`);
+    this.preexistingSeq = this.streamState.lastSeq;
+    if (this.#startSeq > this.preexistingSeq + 1) {
+      throw new RangeError(`the start is beyond the stream's last sequence ${this.preexistingSeq}`);
     }
     await this.#passRemovedEvents(api);
     const partitions = await this.#choosePartitions(api);
@@ -514,7 +514,7 @@ export class Group {
   #config(number) {
     const [own, window] = [this.partitions, this.#options.maxAckPending];
     const filters = own.count > 1 ? [own.filter(number), own.drops] : own.pattern.split(" ");
-    const notes = { "mnc.floor": String(this.floorSeq), [ORDER_NOTE]: this.#order };
+    const notes = { "mnc.floor": String(this.preexistingSeq), [ORDER_NOTE]: this.#order };
     return {
       ack_policy: "explicit",
       ack_wait: Math.round(this.ackWaitMs * NS_PER_MS),

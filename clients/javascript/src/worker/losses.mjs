@@ -138,15 +138,15 @@ export class LossWatch {
    */
   async #checkGap(api, { kind, seq }) {
     const { group, options } = this.#replica;
-    const excusedSeq = kind === "shrunk" ? seq : Math.max(seq, group.floorSeq);
+    const ignoredUntilSeq = kind === "backlog" ? seq : Math.max(seq, group.preexistingSeq);
     const links = [];
     for (const name of options.selection.names) links.push(await linkAfter(api, name, seq));
     const state = await api.streamState();
     const hasLinks = !options.selection.hasGlobs && links.every((it) => it.events);
-    if (!hasLinks && (kind === "shrunk" || !state.hasMarkers)) {
+    if (!hasLinks && (kind === "backlog" || !state.hasMarkers)) {
       links.push({ events: `${group.stream}.>`, previous: state.firstSeq - 1 });
     }
-    const gaps = links.filter((it) => it.previous > excusedSeq);
+    const gaps = links.filter((it) => it.previous > ignoredUntilSeq);
     return gaps
       .map((it) => this.#describeGap(it, seq))
       .filter(Boolean)

@@ -17,12 +17,12 @@ const NO_MESSAGE = { seq: 0, storedNs: 0n };
  * A reason to suspect that events after `seq` were never delivered.
  *
  * - `gap`: this replica saw no deliveries for a range of sequence numbers.
- * - `shrunk`: the backlog has shrunk by more than was delivered.
+ * - `backlog`: the backlog has shrunk by more than was delivered.
  * - `link`: `link` refers to a missing event.
  * - `tail`: a server may have lost the stream's end, including the message stored at `storedNs`.
  *
  * @typedef {{seq: number} & (
- *   {kind: "gap" | "shrunk"} | {kind: "link", link: Link} | {kind: "tail", storedNs: bigint}
+ *   {kind: "gap" | "backlog"} | {kind: "link", link: Link} | {kind: "tail", storedNs: bigint}
  * )} SuspectedLoss
  */
 
@@ -51,21 +51,21 @@ export class Progress {
   #isExact = true;
   /** The latest message that was delivered here. */
   #last;
-  #floorSeq;
+  #preexistingSeq;
 
   /**
    * @param {ConsumerState} state
    * @param {ConsumerState[]} partitions
-   * @param {number} floorSeq
+   * @param {number} preexistingSeq
    */
-  constructor(state, partitions, floorSeq) {
+  constructor(state, partitions, preexistingSeq) {
     const note = noteIn(state);
-    this.#floorSeq = floorSeq;
+    this.#preexistingSeq = preexistingSeq;
     this.#last = note?.last ?? NO_MESSAGE;
     this.backlog = note?.backlog ?? state.undelivered;
     this.#jump(state.consumerSeq, note ? Math.max(note.seq, note.last.seq) : state.deliveredSeq);
     // The last replica may have returned messages, or ended before a check.
-    if (note && note.seq < note.last.seq) this.suspectedLosses.push({ kind: "shrunk", seq: note.seq });
+    if (note && note.seq < note.last.seq) this.suspectedLosses.push({ kind: "backlog", seq: note.seq });
     // A quiet partition's own numbers may be far older than the worker's last run.
     const others = partitions.filter((it) => !noteIn(it)).map((it) => it.deliveredSeq);
     this.suspectedLosses.push({ kind: "gap", seq: Math.max(this.seq, ...others) });
@@ -111,11 +111,11 @@ export class Progress {
    */
   #count(consumerSeq, backlog) {
     const deliveries = consumerSeq - this.#consumerSeq;
-    const hasShrunk = backlog + deliveries < this.backlog;
+    const hasBacklogDropped = backlog + deliveries < this.backlog;
     if (deliveries < 0) {
       this.#last = NO_MESSAGE; // the consumer was reset
-    } else if (hasShrunk && this.suspectedLosses.every((it) => it.kind !== "shrunk")) {
-      this.suspectedLosses.push({ kind: "shrunk", seq: this.seq });
+    } else if (hasBacklogDropped && this.suspectedLosses.every((it) => it.kind !== "backlog")) {
+      this.suspectedLosses.push({ kind: "backlog", seq: this.seq });
     }
     this.backlog = backlog;
   }
@@ -135,7 +135,7 @@ export class Progress {
       this.#isExact = !redelivered;
     } else if (this.#isExact) {
       const received = Math.max(this.#lastEvents.get(link.events) ?? 0, this.#unseenSeq);
-      if (link.previous > Math.max(received, this.#floorSeq) && !redelivered) {
+      if (link.previous > Math.max(received, this.#preexistingSeq) && !redelivered) {
         this.suspectedLosses.push({ kind: "link", seq: received, link });
       }
     } else if (!redelivered) {

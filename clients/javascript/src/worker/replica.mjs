@@ -103,7 +103,7 @@ export class Replica {
     this.scheduler = new Scheduler(this.policy, concurrency, options.batchWaitMs, group.ackWaitMs);
     const limitMs = Number(options.batchWaitMs) + Number(options.timeoutMs);
     this.report = new Report(group.ackWaitMs, limitMs);
-    const progress = states.map((it) => new Progress(it, states, group.floorSeq));
+    const progress = states.map((it) => new Progress(it, states, group.preexistingSeq));
     this.partitions = states.map((it, number) => new Partition(this, number, it, progress[number]));
     for (const partition of this.partitions) this.spawn(partition.run());
     this.spawn(group.watch());

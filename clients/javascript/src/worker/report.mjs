@@ -23,7 +23,7 @@ const [MAX_LISTED, MAX_TYPE_LENGTH] = [50, 40];
  * @property {string} note
  * @property {string} serverTime
  * @property {number} deliveries
- * @property {number} floorSeq
+ * @property {number} ackFloorSeq
  * @property {number} unacknowledged
  * @property {string} pin
  * @property {number} ownDelivery The number of the last delivery to this replica.
@@ -250,9 +250,9 @@ export class Report {
   }
 
   /** @param {View} view */
-  #forgetSettled({ partition, floorSeq, held }) {
+  #forgetSettled({ partition, ackFloorSeq, held }) {
     for (const [seq, failure] of this.#failures) {
-      const isSettled = seq <= floorSeq || (held && !held.has(seq));
+      const isSettled = seq <= ackFloorSeq || (held && !held.has(seq));
       if (failure.partition === partition && isSettled) this.#failures.delete(seq);
     }
   }

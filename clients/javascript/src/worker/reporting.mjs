@@ -77,7 +77,7 @@ function toView({ partitions, report }, number, state) {
     note: state.metadata[REPORT_NOTE] ?? "",
     serverTime: state.serverTime,
     deliveries: state.consumerSeq,
-    floorSeq: state.acknowledgedSeq,
+    ackFloorSeq: state.acknowledgedSeq,
     unacknowledged: state.unacknowledged,
     pin: state.pin,
     ownDelivery: window.consumerSeq,

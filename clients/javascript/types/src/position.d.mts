@@ -9,17 +9,17 @@
  * @property {number | null} anchor The last delivered event: 0 if there was none, null if unknown.
  * @property {bigint} anchorNs The anchor's timestamp, which identifies it if numbers are reused; 0
  *   once the anchor is known to have been removed.
- * @property {number} floor The stream's end when the consumer started without a position. Messages
+ * @property {number} preexistingSeq The stream's end when the consumer started without a position. Messages
  *   up to here may have been removed before that start, which is not a loss.
  */
 /**
  * @param {number} seq
  * @param {number} createdS
  * @param {number} storedMs
- * @param {number} floor
+ * @param {number} preexistingSeq
  * @returns {Position}
  */
-export function startAt(seq: number, createdS: number, storedMs: number, floor: number): Position;
+export function startAt(seq: number, createdS: number, storedMs: number, preexistingSeq: number): Position;
 /**
  * @param {string} text
  * @returns {Position}
@@ -30,7 +30,7 @@ export function parsePosition(text: string): Position;
  *
  * @param {Position} position
  */
-export function formatPosition({ seq, createdS, storedMs, anchor, anchorNs, floor }: Position): string;
+export function formatPosition({ seq, createdS, storedMs, anchor, anchorNs, preexistingSeq }: Position): string;
 /**
  * Return the position after a message.
  *
@@ -45,7 +45,7 @@ export function advance(position: Position, message: JsMsg): Position;
  * @param {Position} position
  * @param {number} eventSeq
  */
-export function accountsFor({ seq, anchor, floor }: Position, eventSeq: number): boolean;
+export function accountsFor({ seq, anchor, preexistingSeq }: Position, eventSeq: number): boolean;
 /**
  * How far a consumer has read. All three clients use the same text form. Times are the server's.
  */
@@ -75,6 +75,6 @@ export type Position = {
      * The stream's end when the consumer started without a position. Messages
      * up to here may have been removed before that start, which is not a loss.
      */
-    floor: number;
+    preexistingSeq: number;
 };
 import type { JsMsg } from "@nats-io/jetstream";

@@ -48,7 +48,7 @@ class Reporter:
             note=state.metadata.get(NOTE, ""),
             server_time=state.server_time,
             deliveries=state.consumer_seq,
-            floor_seq=state.acknowledged_seq,
+            ack_floor_seq=state.acknowledged_seq,
             unacknowledged=state.unacknowledged,
             pin=state.pin,
             own_delivery=window.consumer_seq,

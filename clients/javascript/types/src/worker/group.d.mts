@@ -21,7 +21,7 @@ export class Group {
     /** An unpartitioned worker has one partition, whose pattern lists its filters with spaces. */
     partitions: Partitions;
     /** The stream's end when the worker was created. What was removed before is not a loss. */
-    floorSeq: number;
+    preexistingSeq: number;
     /** Whether the replica has rejoined in a new stream. */
     isStreamRecreated: boolean;
     /** @type {Map<string, Publication>} Of the named collections, as far as they have markers. */

@@ -6,9 +6,9 @@ export class Progress {
     /**
      * @param {ConsumerState} state
      * @param {ConsumerState[]} partitions
-     * @param {number} floorSeq
+     * @param {number} preexistingSeq
      */
-    constructor(state: ConsumerState, partitions: ConsumerState[], floorSeq: number);
+    constructor(state: ConsumerState, partitions: ConsumerState[], preexistingSeq: number);
     seq: number;
     /** @type {SuspectedLoss[]} */
     suspectedLosses: SuspectedLoss[];
@@ -48,14 +48,14 @@ export class Progress {
  * A reason to suspect that events after `seq` were never delivered.
  *
  * - `gap`: this replica saw no deliveries for a range of sequence numbers.
- * - `shrunk`: the backlog has shrunk by more than was delivered.
+ * - `backlog`: the backlog has shrunk by more than was delivered.
  * - `link`: `link` refers to a missing event.
  * - `tail`: a server may have lost the stream's end, including the message stored at `storedNs`.
  */
 export type SuspectedLoss = {
     seq: number;
 } & ({
-    kind: "gap" | "shrunk";
+    kind: "gap" | "backlog";
 } | {
     kind: "link";
     link: Link;

@@ -86,7 +86,7 @@ export type View = {
     note: string;
     serverTime: string;
     deliveries: number;
-    floorSeq: number;
+    ackFloorSeq: number;
     unacknowledged: number;
     pin: string;
     /**
