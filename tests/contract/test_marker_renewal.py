@@ -18,7 +18,7 @@ from mnc.encode.subject import StreamSubjects
 from mnc.errors import FenceLostError, OutcomeUnknownError
 from mnc.nats.connection.stream_api import StreamApi
 from mnc.nats.markers import marker_placement
-from mnc.nats.markers.released_markers import ReleasedMarkers
+from mnc.nats.markers.retired_markers import RetiredMarkers
 from mnc.nats.read import distance_estimator
 from mnc.nats.read.lookup import MessageLookup
 from mnc.position.model import Marker, Position
@@ -439,9 +439,9 @@ async def test_a_dropped_collections_marker_does_not_expire_while_an_older_marke
     """
     await _leave_behind(jetstream, connect)
     api = StreamApi(nats_session, stream=jetstream.name)
-    assert await ReleasedMarkers(api, StreamSubjects(api.stream)).expire("users", before=token(9))
-    (released,) = await api.last_messages([marker_of(jetstream)])
-    assert (released.headers["Nats-TTL"], released.headers.get("Nats-Rollup")) == ("never", None)
+    assert await RetiredMarkers(api, StreamSubjects(api.stream)).expire("users", before=token(9))
+    (retired,) = await api.last_messages([marker_of(jetstream)])
+    assert (retired.headers["Nats-TTL"], retired.headers.get("Nats-Rollup")) == ("never", None)
 
 
 @pytest.mark.slow
@@ -457,9 +457,9 @@ async def test_the_marker_that_records_the_cleanup_of_dropped_collections_is_ren
     await jetstream.port.ensure()
     await jetstream.amend({"max_age": 4 * _S, "duplicate_window": _S})
     api = StreamApi(nats_session, stream=jetstream.name)
-    markers = ReleasedMarkers(api, StreamSubjects(api.stream))
+    markers = RetiredMarkers(api, StreamSubjects(api.stream))
     await markers.note_retirement(Marker(position=Position(token=token(5)), database="shop"))
     nursery.start_soon(keep_renewing_retirement_markers, markers, lambda: ["shop"])
     await _wait_for_marker_after(jetstream, 1, "%24released%2Eshop")
     (found,) = await jetstream.port.markers()
-    assert (found.position.token, found.is_released) == (token(5), True)
+    assert (found.position.token, found.is_retired) == (token(5), True)

@@ -1,6 +1,6 @@
-"""The release of dropped collections relies on this behaviour of MongoDB and JetStream.
+"""The retirement of dropped collections relies on this behaviour of MongoDB and JetStream.
 
-To release a collection is to stop watching it and clean up its checkpoint and marker.
+To retire a collection is to stop watching it and clean up its checkpoint and marker.
 """
 
 import time
@@ -20,7 +20,7 @@ from mnc.errors import FenceLostError
 from mnc.model import ALL_DATABASES, DISCOVERY_NAME, Namespace
 from mnc.mongo.checkpoints.requests import MongoRequests
 from mnc.nats.connection.stream_api import StreamApi
-from mnc.nats.markers.released_markers import ReleasedMarkers
+from mnc.nats.markers.retired_markers import RetiredMarkers
 from mnc.position.model import Marker, Position
 from mnc.position.retirement import RetirementRecord
 
@@ -60,8 +60,8 @@ async def test_a_leader_that_missed_a_cleanup_of_dropped_collections_cannot_adva
     assert await store.discovery.load_retirement(_DISCOVERY) == record
 
 
-async def test_a_release_gives_the_checkpoint_collection_an_id_if_it_has_none(mongo_store):
-    """Recording a cleanup of dropped collections (a "release") creates a missing id, only once.
+async def test_a_retirement_gives_the_checkpoint_collection_an_id_if_it_has_none(mongo_store):
+    """Recording a cleanup of dropped collections (a retirement) creates a missing id, only once.
 
     The checkpoint collection loses its random id if it is dropped while mnc runs. Without the id,
     mnc couldn't warn that a later switch to another checkpoint collection may skip or repeat the
@@ -76,7 +76,7 @@ async def test_a_release_gives_the_checkpoint_collection_an_id_if_it_has_none(mo
     assert await store.identity() == identity
 
 
-async def test_the_release_record_is_cached_until_it_changes(mongo_store):
+async def test_the_retirement_record_is_cached_until_it_changes(mongo_store):
     """The retirement record, a list of watched collections, is downloaded only if it has changed.
 
     mnc stores that list each time it cleans up after dropped collections. Each of up to 20,000
@@ -93,7 +93,7 @@ async def test_the_release_record_is_cached_until_it_changes(mongo_store):
 
 
 @pytest.mark.parametrize("end", ["advanced", "dropped", "recreated"])
-async def test_a_cached_release_record_is_discarded_when_its_document_changes_or_is_deleted(
+async def test_a_cached_retirement_record_is_discarded_when_its_document_changes_or_is_deleted(
     mongo_store, mongo_client, database, end
 ):
     """The "retirement record", a list of watched collections, is never read from an outdated cache.
@@ -106,11 +106,11 @@ async def test_a_cached_release_record_is_discarded_when_its_document_changes_or
     """
     store, tokens = mongo_store.store(), mongo_client[database][TOKENS_COLLECTION]
 
-    async def release(record):
+    async def retire(record):
         await store.create(_DISCOVERY, checkpoint(4, stream_seq=0))
         assert await store.discovery.save_retirement(_DISCOVERY, record, last=None)
 
-    await release(_record(5))
+    await retire(_record(5))
     assert await store.discovery.load_retirement(_DISCOVERY) == _record(5)
     expected = None
     if end == "advanced":  # by a version that doesn't maintain retirement records
@@ -118,7 +118,7 @@ async def test_a_cached_release_record_is_discarded_when_its_document_changes_or
     else:
         tokens.delete_many({})
     if end == "recreated":
-        await release(expected := replace(_record(5), kept=frozenset([ns("a"), ns("b")])))
+        await retire(expected := replace(_record(5), kept=frozenset([ns("a"), ns("b")])))
     assert await store.discovery.load_retirement(_DISCOVERY) == expected
 
 
@@ -176,7 +176,7 @@ async def test_the_cleanup_of_a_dropped_collection_keeps_a_checkpoint_with_a_pau
 
 
 def _markers(session, stream):
-    return ReleasedMarkers(StreamApi(session, stream=stream), StreamSubjects(stream))
+    return RetiredMarkers(StreamApi(session, stream=stream), StreamSubjects(stream))
 
 
 @on_fake_server_too
@@ -194,9 +194,9 @@ async def test_a_dropped_collections_marker_expires_only_if_its_position_precede
     fence = await jetstream.port.publish(batch_of(jetstream, 1, 2))
     assert await markers.can_expire()
     assert not await markers.expire("users", before=token(2))
-    assert not (await markers.position("users")).marker.is_released
+    assert not (await markers.position("users")).marker.is_retired
     assert await markers.expire("users", before=token(3))
-    assert (await markers.position("users")).marker.is_released
+    assert (await markers.position("users")).marker.is_retired
     with pytest.raises(FenceLostError):
         await jetstream.port.publish(batch_of(jetstream, 3, fence=fence))
 
@@ -219,9 +219,9 @@ async def test_a_marker_that_advances_during_the_cleanup_of_its_collection_does_
             return await super().store(*message)
 
     api = OvertakenApi(nats_session, stream=jetstream.name)
-    markers = ReleasedMarkers(api, StreamSubjects(api.stream))
+    markers = RetiredMarkers(api, StreamSubjects(api.stream))
     assert not await markers.expire("users", before=token(3))
-    assert not (await markers.position("users")).marker.is_released
+    assert not (await markers.position("users")).marker.is_retired
 
 
 @on_fake_server_too
@@ -276,7 +276,7 @@ async def test_the_marker_that_records_the_cleanup_of_dropped_collections_never_
         marker = Marker(position=Position(token=token(number)), database=ALL_DATABASES)
         await _markers(nats_session, jetstream.name).note_retirement(marker)
     (found,) = await jetstream.port.markers()
-    assert (found.position.token, found.database, found.is_released) == (
+    assert (found.position.token, found.database, found.is_retired) == (
         token(7),
         ALL_DATABASES,
         True,

@@ -11,7 +11,7 @@ from mnc.encode.subject import StreamSubjects
 from mnc.errors import NatsRefusedError
 from mnc.nats.connection.stream_api import StreamApi
 from mnc.nats.markers import exposed_consumers, marker_placement, rollup_guard
-from mnc.nats.markers.released_markers import ReleasedMarkers
+from mnc.nats.markers.retired_markers import RetiredMarkers
 from mnc.nats.read import durable_consumers
 from mnc.nats.read.pull import pull
 
@@ -181,9 +181,9 @@ async def test_the_cleanup_of_a_dropped_collection_does_not_roll_up_unacknowledg
     messages = await stream.fetch()
     await stream.acknowledge([] if is_pending else messages[-1:])
     api = StreamApi(stream.session, stream=stream.name)
-    assert await ReleasedMarkers(api, StreamSubjects(api.stream)).expire("users", before=token(99))
-    (released,) = await api.last_messages([marker_of(stream.harness)])
-    assert (released.headers["Nats-TTL"], released.headers.get("Nats-Rollup")) == ("never", rollup)
+    assert await RetiredMarkers(api, StreamSubjects(api.stream)).expire("users", before=token(99))
+    (retired,) = await api.last_messages([marker_of(stream.harness)])
+    assert (retired.headers["Nats-TTL"], retired.headers.get("Nats-Rollup")) == ("never", rollup)
 
 
 @pytest.mark.parametrize("discard", ["new", "old"])

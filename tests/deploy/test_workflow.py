@@ -68,8 +68,8 @@ def test_only_release_jobs_have_write_permissions():
     """Neither a pull request nor a package that its tests install can modify the repository."""
     assert _WORKFLOW["permissions"] == {"contents": "read"}
     for name, job in _WORKFLOW["jobs"].items():
-        is_released = "refs/tags/v" in job.get("if", "")
-        assert is_released or "permissions" not in job, name
+        is_retired = "refs/tags/v" in job.get("if", "")
+        assert is_retired or "permissions" not in job, name
 
 
 def test_the_workflow_requires_no_repository_secrets():

@@ -11,7 +11,7 @@ from mnc.encode.subject import StreamSubjects
 from mnc.model import Namespace
 from mnc.mongo.changes.change_stream import StartAt
 from mnc.nats.connection.stream_api import StreamApi
-from mnc.nats.markers.released_markers import ReleasedMarkers
+from mnc.nats.markers.retired_markers import RetiredMarkers
 from mnc.service.arrivals import Arrivals
 from mnc.service.discovery import DatabaseDiscovery
 from mnc.service.retirement import Retirer
@@ -22,7 +22,7 @@ from mnc.telemetry.metrics import Metrics
 def discover(selection, known, *, oplog, store, nats=None, **parts):
     """Build the discovery of a database; `parts` override its default dependencies."""
     api = StreamApi((nats or FakeNats()).running_session(), stream="cs")
-    markers = ReleasedMarkers(api, StreamSubjects("cs"))
+    markers = RetiredMarkers(api, StreamSubjects("cs"))
     source = FakeDiscoverySource(oplog, selection.wants)
     settings_of = parts.get("settings_of", lambda _: CollectionSettings())
     usual = {

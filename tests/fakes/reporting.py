@@ -51,6 +51,6 @@ class _Lane:
     def pause(self):
         self.lifecycle.enter(Paused())
 
-    def close(self, *, is_released):
+    def close(self, *, is_retired):
         self._instance.lifecycles.close(self.lifecycle.namespace)
-        self._instance.telemetries.close(self.lifecycle.namespace, is_released=is_released)
+        self._instance.telemetries.close(self.lifecycle.namespace, is_retired=is_retired)

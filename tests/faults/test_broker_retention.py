@@ -106,7 +106,7 @@ class _Production:
         return wait_until(ask, timeout_s=60, what=f"the state of {stream}")
 
     def footprint(self):
-        """Return the counts that tenants would add to if nothing released them."""
+        """Return the counts that tenants would add to if nothing retired them."""
         metrics = "".join(it.get("/metrics").text for it in self.cluster.instances.values())
         status = self.cluster.status(self.cluster.leader())
         return {
@@ -168,5 +168,5 @@ def test_storage_and_memory_stay_bounded_while_collections_are_created_and_dropp
         print(found)
         return any(found.values())
 
-    # Two markers stay: that of `users`, and one for all released collections.
+    # Two markers stay: that of `users`, and one for all retired collections.
     wait_until(lambda: not leftovers(), timeout_s=180, what="nothing to be left of the tenants")

@@ -8,7 +8,7 @@ from tests.support.released import LAST_RELEASE, released_version
 from tests.support.waiting import wait_until
 
 
-@pytest.mark.short_timers("releases")
+@pytest.mark.short_timers("retirements")
 def test_the_last_release_continues_from_records_with_new_names_and_servers(deploy):
     deployment = deploy(collections=(), MONGO_WATCH_COLLECTIONS="*")
     db = deployment.db

@@ -1,7 +1,7 @@
 """The marker `short_timers`, with which a test on real servers avoids waiting for a timer.
 
-    @pytest.mark.short_timers("retries", "releases")
-    def test_a_tenant_is_released(deploy): ...
+    @pytest.mark.short_timers("retries", "retirements")
+    def test_a_tenant_is_retired(deploy): ...
 
 The fixture `deploy` passes the values to `tests.support.forked`, which sets these constants in each
 `mnc` that it starts. The tests in virtual time use the production values.
@@ -30,7 +30,7 @@ TIMERS = {
     "freshness": {"service.freshness._INTERVAL_S": 0.3, "service.freshness._NO_RESPONDERS_S": 0.2},
     "latest events": {"service.http.latest_events._REREAD_S": 0.5},
     "leftover notices": {"service.problem_notices._SETTLED_S": 10},
-    "no releases": {"service.retirement_loop._RELEASE_AFTER_S": 3600},  # the one long value
+    "no retirements": {"service.retirement_loop._RETIRE_AFTER_S": 3600},  # the one long value
     "notices": {
         "service.notices._INTERVAL_S": 0.5,
         "service.notices._LASTING_S": 6,
@@ -44,10 +44,10 @@ TIMERS = {
         "service.problem_notices._WARNING_LASTS_S": 2,
     },
     "quiet checkpoints": {"lane.idle_lanes.ROUND_S": 3, "lane.idle_lanes._CHECK_S": 1},
-    "releases": {
-        "nats.markers.released_markers._RELEASED_TTL": "2s",
-        "service.retirement_loop._RELEASE_AFTER_S": 2,
-        "service.retirement_loop._RELEASE_INTERVAL_S": 1,
+    "retirements": {
+        "nats.markers.retired_markers._RETIRED_TTL": "2s",
+        "service.retirement_loop._RETIRE_AFTER_S": 2,
+        "service.retirement_loop._RETIRE_INTERVAL_S": 1,
     },
     "replicas": {"service.stream_monitor._RESTART_S": 2},
     "requests": {"service.request_polling._INTERVAL_S": 0.5},

@@ -10,7 +10,7 @@ let only one writer advance it.
 
 More terms: a collection's *owner* is the instance that runs its lane. *Discovery* finds the
 collections that match a glob. A *key-value bucket* is an optional NATS bucket that mirrors a
-collection, and is filled from the stream. A dropped collection is *released* when its marker and
+collection, and is filled from the stream. A dropped collection is *retired* when its marker and
 checkpoint are given up (see `retirement`).
 
 A *start* decides where a new lane continues, and stores that decision. It has two phases. First,
@@ -139,7 +139,7 @@ effect. These are all the exceptions:
 | `ResetCheckpoint` | relocation found a marker in the previous stream | likewise |
 | `StartOver` | `mnc forget`, if the old position is in the future | the request is still pending |
 | a save during a backfill | see below | the stored epoch is lower |
-| discovery's first checkpoint | a released name was created again | the stored one is obsolete |
+| discovery's first checkpoint | a retired name was created again | the stored one is obsolete |
 
 A previous owner may keep extending a quiet interval after its successor has begun a snapshot or a
 rewind at an earlier token. Only the checkpoint has a snapshot's query, so the successor's save

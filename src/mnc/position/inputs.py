@@ -60,7 +60,7 @@ class Policy:
     these settings, or unless a snapshot has to follow when they change."""
     hiding: Hiding = UNKNOWN_HIDING
     searched_in: str | None = None
-    """The database whose discovery may release the collection; None if the settings list the
+    """The database whose discovery may retire the collection; None if the settings list the
     collection by name."""
     after: MncError | None = None
     """The error that ended the collection's previous lane in this process."""
@@ -82,7 +82,7 @@ class Policy:
         return self.bucket_digest or self.filter_digest
 
 
-def is_released(stored: Stored, policy: Policy) -> bool:
+def is_retired(stored: Stored, policy: Policy) -> bool:
     """Return whether a retirement makes the checkpoint obsolete, or explains its absence."""
     if stored.retirement is None or policy.searched_in is None:
         return False
@@ -90,9 +90,9 @@ def is_released(stored: Stored, policy: Policy) -> bool:
     return stored.retirement.is_obsolete(policy.namespace, found_after)
 
 
-def check_not_released(stored: Stored, policy: Policy) -> None:
-    """Raise CheckpointUnavailableError if the collection `is_released`."""
-    if is_released(stored, policy):
+def check_not_retired(stored: Stored, policy: Policy) -> None:
+    """Raise CheckpointUnavailableError if the collection `is_retired`."""
+    if is_retired(stored, policy):
         raise CheckpointUnavailableError(
             "the collection was dropped and mnc has stopped tracking it, or its checkpoint was "
             "deleted",

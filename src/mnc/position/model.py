@@ -216,8 +216,8 @@ class Marker:
     is_new_name: bool = False
     """Whether only a glob matches the collection, and none of its documents was ever published; see
     `mnc.position.new_names`."""
-    is_released: bool = False
-    """Whether the collection was dropped and released; see `mnc.position.retirement`."""
+    is_retired: bool = False
+    """Whether the collection was dropped and retired; see `mnc.position.retirement`."""
 
     def moved_to(self, position: Position) -> "Marker":
         """Return the same marker at another position."""
@@ -235,7 +235,7 @@ class Marker:
             inherited_rewind=self.inherited_rewind,
             began_empty=self.began_empty,
             is_new_name=self.is_new_name,
-            is_released=self.is_released,
+            is_retired=self.is_retired,
         )
 
 

@@ -151,11 +151,11 @@ class ConfirmNoInterruption:
 
 
 @dataclass(frozen=True)
-class ConfirmNotReleased:
+class ConfirmNotRetired:
     """Confirm that the checkpoint still exists with this `found_after`, and isn't obsolete.
 
     The fence of a first marker only demands that there is no marker. While this instance stalled,
-    another instance may have published the collection and released it, which removes the marker
+    another instance may have published the collection and retired it, which removes the marker
     again.
     """
 
@@ -292,7 +292,7 @@ Step = (
     | StartOver
     | FinishRequests
     | ConfirmNoInterruption
-    | ConfirmNotReleased
+    | ConfirmNotRetired
     | ConfirmNoLaterEvent
     | Report
 )

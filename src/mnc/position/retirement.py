@@ -1,6 +1,6 @@
 """The retirement of dropped collections: when a checkpoint becomes obsolete.
 
-A collection that a glob found is *released* after it was dropped and everything up to the drop is
+A collection that a glob found is *retired* after it was dropped and everything up to the drop is
 published. Its marker and its checkpoint are then removed, so that they stop costing resources.
 But without a marker there is no fence, and a stalled instance could publish the collection again
 from its old position. The retirement record prevents that instead. A retirement has four steps:
@@ -12,21 +12,21 @@ from its old position. The retirement record prevents that instead. A retirement
 3. Discovery stores a `RetirementRecord` together with its own position. This single write is the
    retirement. From then on the collection's checkpoint is *obsolete*, no start accepts it, and the
    owner's lane is withdrawn.
-4. The marker is replaced by a copy that says `is_released` and expires. That write is fenced, and
+4. The marker is replaced by a copy that says `is_retired` and expires. That write is fenced, and
    invalidates the fence of any publisher that is still running. Then the obsolete checkpoint is
    deleted. After a crash, the remaining obsolete checkpoints show what is left to do.
 
 A stalled instance can't undo a retirement. A checkpoint that it writes again is obsolete, because
 the record doesn't list the collection as kept, and discovery hasn't found the collection since. A
 publisher whose marker is gone never continues (`count_stored`). A lane that starts without a marker
-reads the record again after writing its first marker (`ConfirmNotReleased`), because the whole
+reads the record again after writing its first marker (`ConfirmNotRetired`), because the whole
 retirement may have happened while it stalled.
 
 If the name is created again, its first event comes after the record's token, so discovery finds it
 like any new collection. The new checkpoint has that token in `found_after`, and isn't obsolete.
 
-An operator's request for a released collection arrives in an obsolete checkpoint. Instead of
-deleting that checkpoint, discovery renews it as if it had found the collection, and releases the
+An operator's request for a retired collection arrives in an obsolete checkpoint. Instead of
+deleting that checkpoint, discovery renews it as if it had found the collection, and retires the
 collection again when no request is left.
 
 `mnc.service.discovery` performs step 1, `mnc.service.retirement_loop` step 3, and
@@ -45,9 +45,9 @@ _MAX_RECENT: Final = 1000
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RetirementRecord:
-    """Records when one discovery most recently released dropped collections.
+    """Records when one discovery most recently retired dropped collections.
 
-    It lists the collections that remain, and only the latest released ones, so its size is bounded.
+    It lists the collections that remain, and only the latest retired ones, so its size is bounded.
 
     Invariants: every event up to `token` of a collection that the record `covers` is published.
     """
@@ -62,13 +62,13 @@ class RetirementRecord:
     kept: frozenset[Namespace]
     """The collections that were still watched."""
     recent: tuple[Namespace, ...] = ()
-    """The collections that were released last, oldest first. Commands use them to tell a released
+    """The collections that were retired last, oldest first. Commands use them to tell a retired
     collection from a misspelt name. They may be absent."""
     new_names: frozenset[Namespace] = frozenset()
     """Those of `recent` whose documents were never published; see `mnc.position.new_names`."""
 
     def covers(self, namespace: Namespace) -> bool:
-        """Return whether a collection matches, and was released or absent at `token`."""
+        """Return whether a collection matches, and was retired or absent at `token`."""
         name = namespace.name_in(self.database)
         return (
             namespace.is_in(self.database)
@@ -85,8 +85,8 @@ class RetirementRecord:
 
 
 def recent_after(
-    last: RetirementRecord | None, released: AbstractSet[Namespace]
+    last: RetirementRecord | None, retired: AbstractSet[Namespace]
 ) -> tuple[Namespace, ...]:
     """Return `RetirementRecord.recent` for the record that follows `last`."""
-    earlier = [it for it in last.recent if it not in released] if last else []
-    return (*earlier, *sorted(released))[-_MAX_RECENT:]
+    earlier = [it for it in last.recent if it not in retired] if last else []
+    return (*earlier, *sorted(retired))[-_MAX_RECENT:]

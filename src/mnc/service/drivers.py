@@ -25,7 +25,7 @@ from mnc.nats.buckets.kv_bucket import KvBucket
 from mnc.nats.config.bucket_config import WantedBucket
 from mnc.nats.connection.session import NatsSession
 from mnc.nats.connection.stream_api import StreamApi
-from mnc.nats.markers.released_markers import ReleasedMarkers
+from mnc.nats.markers.retired_markers import RetiredMarkers
 from mnc.nats.stream import JetStream
 
 if TYPE_CHECKING:
@@ -50,7 +50,7 @@ class NatsDrivers:
 
     session: NatsSession
     streams: Mapping[str, JetStream]
-    released: Mapping[str, ReleasedMarkers]
+    retired: Mapping[str, RetiredMarkers]
     bucket: Callable[[WantedBucket], KvBucket]
 
 
@@ -113,8 +113,8 @@ def mongo_drivers(settings: Settings, connection: MongoConnection) -> MongoDrive
 def nats_drivers(settings: Settings, session: NatsSession) -> NatsDrivers:
     """Return the drivers that use `session`."""
     streams = {name: JetStream.of(settings, name, session) for name in settings.streams}
-    released = {
-        name: ReleasedMarkers(
+    retired = {
+        name: RetiredMarkers(
             StreamApi(session, stream=name, timeout_s=settings.nats_ack_timeout_s),
             settings.subjects_of(name),
             estimator=stream.estimator,
@@ -123,7 +123,7 @@ def nats_drivers(settings: Settings, session: NatsSession) -> NatsDrivers:
         for name, stream in streams.items()
     }
     return NatsDrivers(
-        session=session, streams=streams, released=released, bucket=partial(KvBucket, session)
+        session=session, streams=streams, retired=retired, bucket=partial(KvBucket, session)
     )
 
 

@@ -13,7 +13,7 @@ import trio
 
 from mnc.errors import NatsError, NatsUnavailableError, StreamMissingError
 from mnc.nats.buckets.large_payloads import MAX_REMOVED, JetStreamPayloadStore
-from mnc.nats.markers.released_markers import ReleasedMarkers
+from mnc.nats.markers.retired_markers import RetiredMarkers
 from mnc.nats.stream import JetStream
 from mnc.support.concurrency.ticks import sleep_to_tick
 
@@ -59,7 +59,7 @@ async def keep_renewing_markers(stream: JetStream) -> None:
 
 
 async def keep_renewing_retirement_markers(
-    markers: ReleasedMarkers, databases: Callable[[], Iterable[str]]
+    markers: RetiredMarkers, databases: Callable[[], Iterable[str]]
 ) -> None:
     """Renew the retirement markers of the discoveries for `databases`."""
     while True:

@@ -38,7 +38,7 @@ _BATCH_BUCKETS = (1, 2, 5, 10, 20, 50, 100, 200, 500, 999)
 _BYTES_BUCKETS = tuple(4**exponent for exponent in range(4, 13))  # 256 B to 16 MiB
 
 KEPT_S = 3600.0
-"""How long counters remain after a collection has moved to another instance, or was released.
+"""How long counters remain after a collection has moved to another instance, or was retired.
 
 Prometheus still has to scrape their final values, and alerts evaluate them over a window.
 """
@@ -66,7 +66,7 @@ class Metrics(CollectionMetrics):
         super().__init__()
         self._clock = clock
         self._left_at: dict[CollectionLabels, float] = {}
-        """When each collection moved to another instance or was released, earliest first."""
+        """When each collection moved to another instance or was retired, earliest first."""
         self.registry = registry = CollectorRegistry()
         """The metrics that aren't per collection. Other modules may register more."""
         ProcessCollector(registry=registry)
@@ -129,7 +129,7 @@ class Metrics(CollectionMetrics):
         self._note_left(collection)
 
     def keep_only_alarms(self, collection: CollectionLabels) -> None:
-        """Remove the series of a released collection, but its alarms only after a while."""
+        """Remove the series of a retired collection, but its alarms only after a while."""
         del self.owned[collection], self._counting[collection]
         raised = [it for it in self.alarms if self._has_counted(it, collection)]
         self._remove(collection, (it for it in self.by_collection if it not in raised))

@@ -277,4 +277,4 @@ class Status(TypedDict):
     other_collections: NotRequired[list[CollectionStatus]]
     """The collections that other instances own."""
     released_collections: NotRequired[list[CollectionStatus]]
-    """The released collections that have dead letters."""
+    """The retired collections that have dead letters."""

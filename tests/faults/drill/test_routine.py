@@ -13,7 +13,7 @@ from tests.support.worker import RunningWorker
 
 from mnc.problems import KINDS, Readiness
 
-pytestmark = pytest.mark.short_timers("problems", "watches", "requests", "releases", "retries")
+pytestmark = pytest.mark.short_timers("problems", "watches", "requests", "retirements", "retries")
 
 _INTERRUPTIONS = {
     *(code for code, kind in KINDS.items() if kind.readiness is not Readiness.UNAFFECTED),
@@ -174,8 +174,8 @@ def test_creating_and_dropping_collections_fires_no_alert(scene):
         for number in range(5):
             scene.db[f"tenant_{number}"].insert_one({})
             scene.db[f"tenant_{number}"].drop()
-        released = lambda: len(scene.instance.log("discovery.released")) == 5  # noqa: E731
-        wait_until(released, timeout_s=90, what="the releases")
+        retired = lambda: len(scene.instance.log("discovery.released")) == 5  # noqa: E731
+        wait_until(retired, timeout_s=90, what="the retirements")
 
 
 def test_a_denied_request_to_list_consumers_is_reported_and_not_repeated(scene):

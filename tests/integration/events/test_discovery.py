@@ -26,7 +26,7 @@ def _write(deployment, names):
 
 
 @pytest.mark.sample
-@pytest.mark.short_timers("no releases")  # the dropped collections keep their lanes and checkpoints
+@pytest.mark.short_timers("no retirements")  # dropped collections keep their lanes and checkpoints
 def test_no_write_to_a_new_collection_is_lost(deploy):
     """Matching collections are created before mnc starts, while it runs, and while it is down."""
     deployment = deploy(collections=_names(1, 12), MONGO_WATCH_COLLECTIONS=_GLOBS)
@@ -185,7 +185,7 @@ def test_temporary_collections_of_mongodb_are_not_watched(deploy):
     assert watched == {"", *_names(1, 4)}
 
 
-@pytest.mark.short_timers("releases")
+@pytest.mark.short_timers("retirements")
 def test_a_collection_replaced_by_a_view_is_unwatched_after_its_backlog_is_published(deploy):
     """While mnc is down, a collection that matches a glob is renamed, and a view takes its name.
 

@@ -122,12 +122,12 @@ def test_mnc_suggests_a_rewind_if_a_position_in_the_old_stream_may_have_been_del
     connector = deployment.start_ready()
     deployment.db.uploads.drop()
 
-    def has_release_marker():
+    def has_retirement_marker():
         return any(
             "released" in it.subject for it in read_messages(deployment.nats_url, deployment.stream)
         )
 
-    wait_until(has_release_marker, what="the retirement marker", timeout_s=90)
+    wait_until(has_retirement_marker, what="the retirement marker", timeout_s=90)
     assert connector.terminate() == 0
     deployment.db.users.insert_one({"_id": "waiting"})
     deployment.settings |= {

@@ -217,7 +217,7 @@ def test_verify_reports_a_change_that_postgres_rejects_only_if_the_rejection_per
     assert verify.exit_code() == 0
 
 
-@pytest.mark.short_timers("releases")
+@pytest.mark.short_timers("retirements")
 def test_a_sink_with_a_glob_follows_collections_as_they_are_created_and_dropped(make_world):
     """The Postgres sink creates a table for each new collection that matches its glob.
 
@@ -247,7 +247,7 @@ def test_a_sink_with_a_glob_follows_collections_as_they_are_created_and_dropped(
     wait_until(
         lambda: "subjects" not in ask_jetstream(deployment.nats_url, *query)["state"],
         timeout_s=TIMEOUT_S,
-        what="the release",
+        what="the retirement",
     )
     sink = world.monitored_sink(*entries)
     sink.wait_for("gone: the collection was dropped, and its table is empty")
@@ -257,7 +257,7 @@ def test_a_sink_with_a_glob_follows_collections_as_they_are_created_and_dropped(
     world.wait_for_rows("select complete from gone_progress", [(True,)])
 
 
-@pytest.mark.short_timers("releases")
+@pytest.mark.short_timers("retirements")
 def test_a_table_name_conflict_affects_only_that_collection_and_ends_when_it_is_dropped(make_world):
     """The Postgres sink stops only `movies` if an unrelated table already has that name.
 

@@ -67,7 +67,7 @@ class Generations:
 
 def _is_needless(old, new):
     """Return whether the generation changes between two markers, though no setting has."""
-    if old.generation is None or new.generation is None or old.is_released:
+    if old.generation is None or new.generation is None or old.is_retired:
         return False
     return old.generation.digest == new.generation.digest and old.generation != new.generation
 

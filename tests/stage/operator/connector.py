@@ -206,7 +206,7 @@ class Operator:
         requests, users = self._requests, Namespace(database=DATABASE, collection=step.collection)
         try:
             before = await requests.state(users)
-            if before is None and await requests.released_until(users) is None:
+            if before is None and await requests.retired_until(users) is None:
                 return False
         except CheckpointError:
             return False

@@ -10,7 +10,7 @@ from tests.fakes.virtual_time import run_in_virtual_time
 from tests.stage.operator import steps as do
 from tests.stage.operator.connector import Connector, Operator, fresh_world, settings_of
 from tests.stage.operator.consumer import messages_of
-from tests.stage.operator.promises import Promises, released
+from tests.stage.operator.promises import Promises, retired
 from tests.stage.operator.steps import WATCHED
 
 from mnc.errors import CheckpointRefusedError
@@ -173,8 +173,8 @@ class _Player:
         self._leave_checkpoints()
         untracked = self._gone() - self._tokens.collections(self._stream_of)
         self._source.drop_database()
-        for name in untracked & released(self._logs):
-            self.promises.drop_database_after_release(name)
+        for name in untracked & retired(self._logs):
+            self.promises.drop_database_after_retirement(name)
         self._servers.tokens[DATABASE].drop()
         self._forget_beginnings()
         for name in WATCHED:
@@ -330,11 +330,11 @@ class _Player:
             for name in WATCHED if has_other_globs else moved:
                 self._moving.add(name)
                 found = self._servers.streams[earlier[name]].marker(name)
-                if found is None or found.marker.is_released:
+                if found is None or found.marker.is_retired:
                     self.promises.move_without_marker(name)
         for name in {*WATCHED} - self._matched() if has_other_globs else ():
             found = self._servers.streams[self._stream_of(name)].marker(name)
-            if found is not None and found.marker.is_released:  # and is now listed by name
+            if found is not None and found.marker.is_retired:  # and is now listed by name
                 self.promises.move_without_marker(name)
         self._note_abandoned({name: earlier[name] for name in moved})
         self._moving |= moved
@@ -342,10 +342,10 @@ class _Player:
         self._has_left_checkpoints = False
         if not is_at_home:
             self._switch_checkpoints(moved)
-        for name in moved & released(self._logs):
-            self.promises.move_after_release(name)
+        for name in moved & retired(self._logs):
+            self.promises.move_after_retirement(name)
         self._homes.add(start.home)
-        if len(self._homes) > 1 and released(self._logs):  # until then, JetStream rejects them
+        if len(self._homes) > 1 and retired(self._logs):  # until then, JetStream rejects them
             self._back_at["repeated events"] = trio.current_time() + _DUPLICATE_WINDOW_S
         self.promises.generations.start(start)
         for command in self.promises.open:
@@ -493,7 +493,7 @@ class _Player:
         if not self._connector.states():
             self.promises.check_ready(self._stream_of, logs, unknown=unknown)
             tracked = self._connector.collections | self._tokens.collections(self._stream_of)
-            self.promises.check_released(gone & tracked)
+            self.promises.check_retired(gone & tracked)
         for name in WATCHED:
             self._source.write(name, document_id=1000)
         await trio.sleep(_QUIET_S)

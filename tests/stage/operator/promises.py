@@ -62,8 +62,8 @@ class Promises:
         self._dropped_while_moving = set()
         self._abandoned = set()
         """The collections that have left a stream before they had a marker there."""
-        self._left_released = set()
-        """The collections that have moved after a release; see `move_after_release`."""
+        self._left_retired = set()
+        """The collections that have moved after a retirement; see `move_after_retirement`."""
         self._first_start = None
         """MongoDB's time when the connector first started. Earlier changes aren't owed."""
         self._commands = []
@@ -153,7 +153,7 @@ class Promises:
     def move_without_marker(self, name):
         """Note that a collection moves without its checkpoints, and without a usable marker.
 
-        The marker was released, or was never written. The collection begins like a new one: with a
+        The marker was retired, or was never written. The collection begins like a new one: with a
         snapshot, or with a warning that names the period whose changes it may skip.
         """
         self._may_skip.add(name)
@@ -173,18 +173,18 @@ class Promises:
         """
         self._dropped_while_moving.add(name)
 
-    def drop_database_after_release(self, name):
-        """Note that the database was just dropped, which a released collection doesn't publish."""
+    def drop_database_after_retirement(self, name):
+        """Note that the database was just dropped, which a retired collection doesn't publish."""
         *_, dropped, _invalidate = self._source.changes(name)
         for excused in self._excused.values():
             excused.add(_token(dropped).data)
 
-    def move_after_release(self, name):
-        """Note that a released collection moves.
+    def move_after_retirement(self, name):
+        """Note that a retired collection moves.
 
         If it returns, it is new to its earlier stream, which doesn't get the changes in between.
         """
-        self._left_released.add(name)
+        self._left_retired.add(name)
 
     def shrink(self):
         """Note that streams have lost messages, or have earlier ones again."""
@@ -359,7 +359,7 @@ class Promises:
                 is_current = stream == stream_of(name)
                 self._check_changes(name, stream, skipped, repeated, is_current=is_current)
                 self._check_enclosed(name, stream, repeated)
-                self._check_requested(name, stream, is_released=name in released(logs))
+                self._check_requested(name, stream, is_retired=name in retired(logs))
 
     def check_ready(self, stream_of, logs, *, unknown):
         """Check that each collection's last change is published, given that all lanes are ready.
@@ -372,9 +372,9 @@ class Promises:
             if max(owed, default="") not in {"", *self._changes(name, stream)}:
                 self.broken.append(f"{name} looks ready without its last change")
 
-    def check_released(self, tracked):
+    def check_retired(self, tracked):
         """Check that no dropped collection of a glob is `tracked` by a lane or a checkpoint."""
-        self.broken += [f"{name} isn't released" for name in sorted(tracked)]
+        self.broken += [f"{name} isn't retired" for name in sorted(tracked)]
 
     def _skipped(self, name, logs):
         """Return the periods, in seconds, whose changes may be missing.
@@ -382,7 +382,7 @@ class Promises:
         A warning names each of them, unless a snapshot has taken the place of the changes.
         """
         periods, searches = list(_renewed(name, logs)), _periods(logs, "discovery.uncertain")
-        if name in self._may_skip or name in released(logs):
+        if name in self._may_skip or name in retired(logs):
             periods += _periods(logs, "position.uncertain", name, effect="skipped")
         if name in self._may_skip:
             periods += searches
@@ -413,7 +413,7 @@ class Promises:
             token.data
             for change in self._source.changes(name)
             if first is not None
-            and name not in self._left_released
+            and name not in self._left_retired
             and (token := _token(change)) > first.position.token
             and token.data not in self._excused[stream]
             and change["operationType"] != "invalidate"
@@ -521,14 +521,14 @@ class Promises:
             if it.operation in {"snapshotBegin", "snapshotEnd"}:
                 is_open = it.operation == "snapshotBegin"
 
-    def _check_requested(self, name, stream, *, is_released):
+    def _check_requested(self, name, stream, *, is_retired):
         """Check that no change is republished more often than rewinds have requested.
 
         A rewind whose request was left behind in other checkpoints may run there once more if the
-        collection `is_released`, because only its marker recorded the rewind's completion.
+        collection `is_retired`, because only its marker recorded the rewind's completion.
         """
         rewinds = self._of(Rewind, name, stream)
-        again = [it for it in rewinds if it.is_left_behind and is_released]
+        again = [it for it in rewinds if it.is_left_behind and is_retired]
         since_s = [it.began_at.seconds - it.step.ago_s for it in rewinds + again]
         messages = [it for it in self._messages(name, stream) if it.is_rewound]
         for change, times in Counter(it.change for it in messages).items():
@@ -569,16 +569,16 @@ def _token(change):
     return ResumeToken(change["_id"]["_data"])
 
 
-def released(logs):
-    """Return the collections that were ever released."""
-    releases = [it for it in logs if it["event"] == "discovery.released"]
-    return {it["collection"].removeprefix(f"{DATABASE}.") for it in releases}
+def retired(logs):
+    """Return the collections that were ever retired."""
+    retires = [it for it in logs if it["event"] == "discovery.released"]
+    return {it["collection"].removeprefix(f"{DATABASE}.") for it in retires}
 
 
 def _repeated(name, logs):
-    """Return the periods for which a warning announces duplicates of a released collection."""
+    """Return the periods for which a warning announces duplicates of a retired collection."""
     periods = _periods(logs, "position.uncertain", name, effect="published again")
-    return periods if name in released(logs) else []
+    return periods if name in retired(logs) else []
 
 
 def _is_in(periods, change):

@@ -441,7 +441,7 @@ def generate_moves(seed):
     """Return a sequence in which the stream, the checkpoint collection and the globs change.
 
     Several of them often change at once, or change back, while a command is being carried out or
-    after a collection was dropped and released.
+    after a collection was dropped and retired.
     """
     rng = random.Random(seed)
     start = Start(

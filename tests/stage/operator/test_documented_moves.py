@@ -36,7 +36,7 @@ _SETTINGS = {
     "cluster": ("cs", "renamed"),
 }
 
-_UNTIL_RELEASED = Sleep(45)
+_UNTIL_RETIRED = Sleep(45)
 """Long enough for mnc to stop tracking a dropped collection, and for its marker to expire."""
 
 
@@ -63,14 +63,14 @@ class _Scenario:
 
     def drop(self, name):
         self.resume(name)
-        self.steps += [Drop(name), _UNTIL_RELEASED]
+        self.steps += [Drop(name), _UNTIL_RETIRED]
 
     def restart(self, start, *, writing=()):
         """Restart with other settings, and write to some collections while mnc is down."""
         self.steps += [Stop(), Sleep(2)]
         for name in writing:
             self.write(name)
-        self.steps += [start, _UNTIL_RELEASED]
+        self.steps += [start, _UNTIL_RETIRED]
         self.start = start
 
     def assert_nothing_is_lost(self):

@@ -1,7 +1,7 @@
 """mnc warns when a change of settings may have skipped or duplicated events.
 
 A *move* is a restart with another stream, checkpoint database or selection of collections. A
-dropped collection that a glob matched is *released*: its lane and checkpoint are removed, and its
+dropped collection that a glob matched is *retired*: its lane and checkpoint are removed, and its
 marker expires.
 """
 
@@ -31,7 +31,7 @@ from tests.stage.operator.steps import (
 from tests.stage.process import OWN_STREAM
 from tests.support.soak import variants
 
-from mnc.nats.markers.released_markers import ReleasedMarkers
+from mnc.nats.markers.retired_markers import RetiredMarkers
 
 _NAMES = Start(snapshots=False)
 _GLOBS = replace(_NAMES, selection="globs")
@@ -40,8 +40,8 @@ _MOVED = replace(_GLOBS, stream="payments", home="office")
 
 _SETTLE = Sleep(5)
 """Lets the connector finish a start or a request, and publish what is waiting."""
-_UNTIL_RELEASED = Sleep(45)
-"""After a drop, lets the connector release the collection, and its marker expire."""
+_UNTIL_RETIRED = Sleep(45)
+"""After a drop, lets the connector retire the collection, and its marker expire."""
 _BEFORE_THE_MARKER_EXPIRES = Sleep(18)
 
 _STOP = (Stop(), Sleep(2))
@@ -53,8 +53,8 @@ _WAITING = 7
 """The id of the document that is written while the connector is down."""
 
 
-def _publish_drop_and_release(drop=_DROP_USERS, wait=_UNTIL_RELEASED):
-    """Return the steps by which `users` publishes an insert, is dropped, and is released.
+def _publish_drop_and_retire(drop=_DROP_USERS, wait=_UNTIL_RETIRED):
+    """Return the steps by which `users` publishes an insert, is dropped, and is retired.
 
     `DropDatabase` also drops the checkpoint collection, which the running connector writes again.
     """
@@ -95,7 +95,7 @@ def _inserts(outcome, start, document):
 )
 @pytest.mark.parametrize(
     "drop",
-    [_publish_drop_and_release(), _publish_drop_and_release(DropDatabase())],
+    [_publish_drop_and_retire(), _publish_drop_and_retire(DropDatabase())],
     ids=["collection", "database"],
 )
 def test_the_rewind_suggested_by_a_warning_recovers_skipped_changes(before, after, event, drop):
@@ -271,7 +271,7 @@ def test_switching_from_a_glob_to_names_soon_after_a_drop_warns_of_skipped_chang
     """
     steps = [
         _GLOBS,
-        *_publish_drop_and_release(wait=_BEFORE_THE_MARKER_EXPIRES),
+        *_publish_drop_and_retire(wait=_BEFORE_THE_MARKER_EXPIRES),
         *_STOP,
         Write("users", _WAITING),
         _NAMES,
@@ -287,8 +287,8 @@ def test_switching_from_a_glob_to_names_soon_after_a_drop_warns_of_skipped_chang
 
 @pytest.fixture
 def lasting_markers(monkeypatch):
-    """As in a work queue, a dropped collection's marker stays, and doesn't show the release."""
-    monkeypatch.setattr(ReleasedMarkers, "can_expire", AsyncMock(return_value=False))
+    """As in a work queue, a dropped collection's marker stays, and doesn't show the retirement."""
+    monkeypatch.setattr(RetiredMarkers, "can_expire", AsyncMock(return_value=False))
 
 
 @pytest.mark.usefixtures("lasting_markers")
@@ -305,7 +305,7 @@ def test_switching_from_a_glob_to_names_warns_of_skipped_changes_if_markers_neve
     """
     after = replace(_NAMES, section=section)
     before = replace(after, selection=selection)
-    steps = [before, *_publish_drop_and_release(), *_STOP, Write("users", _WAITING), after, _SETTLE]
+    steps = [before, *_publish_drop_and_retire(), *_STOP, Write("users", _WAITING), after, _SETTLE]
     outcome = run(steps)
     assert not _inserts(outcome, after, _WAITING)
     (warning,) = _warnings(outcome)
@@ -323,7 +323,7 @@ def test_listing_a_recreated_collection_by_name_warns_even_after_the_default_str
     moved = replace(_SECTION, stream="reports")
     steps = [
         _SECTION,
-        *_publish_drop_and_release(),
+        *_publish_drop_and_retire(),
         *_STOP,
         moved,
         Sleep(9),
@@ -342,7 +342,7 @@ def test_listing_a_recreated_collection_by_name_warns_even_if_nats_is_down_at_th
     and then listed by name. During the outage, mnc already records the collection as watched again,
     which must not hide the earlier drop.
     """
-    steps = [_GLOBS, Sleep(4), Write("test", 0), Sleep(4), Drop("test"), _UNTIL_RELEASED, *_STOP]
+    steps = [_GLOBS, Sleep(4), Write("test", 0), Sleep(4), Drop("test"), _UNTIL_RETIRED, *_STOP]
     steps += [Write("test", _WAITING), Sleep(4), Outage("nats", 20)]
     (warning,) = _warnings(run([*steps, replace(_GLOBS, selection="one glob"), Sleep(60)]))
     assert warning["collection"] == "test.test"
@@ -356,14 +356,14 @@ def test_watching_a_dropped_collection_by_name_recovers_changes_missed_in_a_stre
     listed by name, the collection resumes from its marker in the previous stream.
     """
     steps = [_GLOBS, *_PUBLISH_AN_INSERT, Write("test", 0), Sleep(1), *_STOP]
-    # After the release of another collection, not even a recreation leads to the marker.
+    # After the retirement of another collection, not even a recreation leads to the marker.
     steps += [
         Write("users", _WAITING),
         Drop("users"),
         _MOVED,
         _SETTLE,
         Drop("test"),
-        _UNTIL_RELEASED,
+        _UNTIL_RETIRED,
     ]
     outcome = run(steps)
     assert not outcome.broken
@@ -412,7 +412,7 @@ def test_pending_changes_of_a_paused_and_dropped_collection_can_be_recovered_in_
     ],
     ids=["into a section", "out of a section", "whole stream", "database glob"],
 )
-@pytest.mark.parametrize("history", [[], _publish_drop_and_release()], ids=["new", "recreated"])
+@pytest.mark.parametrize("history", [[], _publish_drop_and_retire()], ids=["new", "recreated"])
 def test_a_warning_names_a_dropped_collection_that_moves_with_pending_changes(
     before, after, history
 ):
@@ -437,7 +437,7 @@ def test_a_warning_names_a_dropped_collection_that_moves_with_pending_changes(
     assert warning["collection"] == "test.users"
 
     steps += [*_STOP, replace(after, selection="names"), _SETTLE, Resume("users"), _SETTLE]
-    repaired = run([*steps, *_STOP, after, _UNTIL_RELEASED, *_STOP, after, _SETTLE])
+    repaired = run([*steps, *_STOP, after, _UNTIL_RETIRED, *_STOP, after, _SETTLE])
     assert not repaired.broken
     assert len(_inserts(repaired, after, _WAITING)) == 1
     assert len(_warnings(repaired, "discovery.left_behind")) == 1
@@ -467,7 +467,7 @@ def test_a_collection_that_is_dropped_after_its_move_causes_no_warning():
     The collection switches to another NATS stream and is then dropped. All its changes were
     published, so the next start must not log `discovery.left_behind`.
     """
-    steps = [_GLOBS, *_PUBLISH_AN_INSERT, *_STOP, _SECTION, _SETTLE, Drop("users"), _UNTIL_RELEASED]
+    steps = [_GLOBS, *_PUBLISH_AN_INSERT, *_STOP, _SECTION, _SETTLE, Drop("users"), _UNTIL_RETIRED]
     outcome = run([*steps, *_STOP, _SECTION, _SETTLE])
     assert _warnings(outcome, "discovery.released")
     assert not _warnings(outcome, "discovery.left_behind")
@@ -482,7 +482,7 @@ def test_duplicates_after_switching_back_to_an_old_checkpoint_database_cause_a_w
     the events since the old checkpoint are published again.
     """
     steps = [earlier, Sleep(4), Write("users", 1), Sleep(4), *_STOP]
-    steps += [replace(_GLOBS, home="office"), *_publish_drop_and_release(), *_STOP]
+    steps += [replace(_GLOBS, home="office"), *_publish_drop_and_retire(), *_STOP]
     outcome = run([*steps, Write("users", _WAITING), _GLOBS])
     assert not outcome.broken
     first, second = _inserts(outcome, _GLOBS, 0)
@@ -500,7 +500,7 @@ def test_duplicates_cause_a_warning_if_the_checkpoints_were_dropped_with_the_col
     """
     earlier = replace(_GLOBS, home="office")
     steps = [earlier, Sleep(4), Write("users", 1), Sleep(4), *_STOP]
-    outcome = run([*steps, _GLOBS, *_publish_drop_and_release(DropDatabase()), *_STOP, earlier])
+    outcome = run([*steps, _GLOBS, *_publish_drop_and_retire(DropDatabase()), *_STOP, earlier])
     assert not outcome.broken
     assert len(_inserts(outcome, earlier, 0)) == 2
     (warning,) = _warnings(outcome, "position.uncertain")
@@ -517,7 +517,7 @@ def test_an_outdated_checkpoint_repeats_the_end_of_its_snapshot_with_a_warning()
     earlier, later = Start(selection="globs", home="office"), Start(selection="globs")
     steps = [earlier, Sleep(4), Write("users", 1, 20), Sleep(4)]
     steps += [Snapshot("users", documents_per_s=1), Sleep(8), *_STOP]
-    outcome = run([*steps, later, Sleep(30), *_publish_drop_and_release(), *_STOP, earlier])
+    outcome = run([*steps, later, Sleep(30), *_publish_drop_and_retire(), *_STOP, earlier])
     assert not outcome.broken
     operations = [it.operation for it in outcome.messages["cs", "users"]]
     boundaries = [it for it in operations if it in {"snapshotBegin", "snapshotEnd"}]
@@ -546,7 +546,7 @@ def test_changing_one_setting_at_a_time_loses_nothing_and_logs_no_warning(change
     outcome = run(
         [
             _GLOBS,
-            *_publish_drop_and_release(),
+            *_publish_drop_and_retire(),
             *_STOP,
             Write("users", _WAITING),
             Sleep(9),
@@ -560,7 +560,7 @@ def test_changing_one_setting_at_a_time_loses_nothing_and_logs_no_warning(change
 
 
 @pytest.mark.parametrize(
-    "earlier", [(), _publish_drop_and_release()], ids=["first drop", "after a release"]
+    "earlier", [(), _publish_drop_and_retire()], ids=["first drop", "after a retirement"]
 )
 @pytest.mark.parametrize("stream", ["cs", "payments"])
 def test_replacing_a_glob_by_names_loses_nothing_after_the_checkpoints_were_dropped(
@@ -572,7 +572,7 @@ def test_replacing_a_glob_by_names_loses_nothing_after_the_checkpoints_were_drop
     begin where mnc stopped looking for the glob's collections, not at the restart.
     """
     after = replace(_NAMES, stream=stream)
-    dropped = [_GLOBS, *earlier, *_publish_drop_and_release(DropDatabase()), *_STOP]
+    dropped = [_GLOBS, *earlier, *_publish_drop_and_retire(DropDatabase()), *_STOP]
     outcome = run([*dropped, Write("test", _WAITING), Sleep(9), after, _SETTLE])
     assert not outcome.broken
     assert [it.document for it in outcome.messages[stream, "test"]].count(str(_WAITING)) == 1

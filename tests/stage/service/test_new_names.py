@@ -29,7 +29,7 @@ async def _drop(world, *, pause_s):
 
 
 @pytest.mark.parametrize(
-    "between", ["nothing", "delete", "restart", "pause", "forget", "purge", "drop", "release"]
+    "between", ["nothing", "delete", "restart", "pause", "forget", "purge", "drop", "retire"]
 )
 @virtual_time
 async def test_a_nightly_backup_is_never_published_by_default(between):
@@ -48,9 +48,9 @@ async def test_a_nightly_backup_is_never_published_by_default(between):
             await requests.resume(ns("backup"))
         elif between == "forget":
             await requests.forget(ns("backup"))
-        elif between in {"drop", "release"}:
+        elif between in {"drop", "retire"}:
             await _drop(world, pause_s=1 if between == "drop" else 90)
-            assert (await world.store.load(ns("backup")) is None) == (between == "release")
+            assert (await world.store.load(ns("backup")) is None) == (between == "retire")
         await trio.sleep(0 if between == "drop" else 40)
     if between == "purge":
         world.stream.purge()
@@ -59,7 +59,7 @@ async def test_a_nightly_backup_is_never_published_by_default(between):
     assert not any(event.backfill or event.headers for event in world.stream.events)
 
 
-@pytest.mark.parametrize("pause_s", [None, 1, 90], ids=["replaced", "dropped", "released"])
+@pytest.mark.parametrize("pause_s", [None, 1, 90], ids=["replaced", "dropped", "retired"])
 @pytest.mark.parametrize("published_by", ["insert", "snapshot"])
 @virtual_time
 async def test_a_name_whose_documents_were_published_keeps_its_snapshot(published_by, pause_s):
@@ -140,7 +140,7 @@ async def test_a_published_collection_that_is_renamed_gets_a_snapshot(when, name
 
 
 @virtual_time
-async def test_that_snapshot_follows_even_after_the_previous_name_was_released():
+async def test_that_snapshot_follows_even_after_the_previous_name_was_retired():
     world = World()
     requests = world.checkpoints.requests()
     async with running(world, "*"):

@@ -1,6 +1,6 @@
 """Cleaning up after dropped collections that a glob found loses no event and duplicates none.
 
-To *release* a collection is to clean up after its drop: its lane, metrics and checkpoint are
+To *retire* a collection is to clean up after its drop: its lane, metrics and checkpoint are
 removed, and its marker expires. Discovery stores a *retirement record*; see
 `mnc.position.retirement`.
 """
@@ -42,7 +42,7 @@ from mnc.position.model import LaneProgress, Marker, Position
 from mnc.service.kv_buckets import KvBuckets
 
 _SETTLED_S = 60
-"""Long enough for a release and its clean-up."""
+"""Long enough for a retirement and its clean-up."""
 
 _SETTINGS = watching("tenant_*", "tenant_named")
 
@@ -60,14 +60,14 @@ class _Servers:
         self.epochs = count(1)
         self._expired = []
         self.empty_bucket = KvBuckets.empty
-        """Takes the place of `KvBuckets.empty`, the last check before a release."""
+        """Takes the place of `KvBuckets.empty`, the last check before a retirement."""
 
     def store(self):
         """Return the checkpoint store of a new process."""
         return MongoCheckpointStore(self.documents, collection="", stream_of=lambda _: "cs")
 
     def expire(self):
-        """Let all events expire. The markers of released collections expire by themselves."""
+        """Let all events expire. The markers of retired collections expire by themselves."""
         self._expired += self.stream.events
         self.stream.expire()
 
@@ -472,8 +472,8 @@ async def test_a_second_dropped_collection_is_not_cleaned_up_until_discovery_has
         assert instance.lanes == {"tenant_2"}
 
 
-async def _may_release(*, marker, before):
-    """Return whether a collection whose last event is 5 may be released at event `before`."""
+async def _may_retire(*, marker, before):
+    """Return whether a collection whose last event is 5 may be retired at event `before`."""
     servers, namespace = _Servers(), ns("tenant_1")
     store = servers.store()
     fence = await servers.nats.publish(Batch(collection="tenant_1", marker=marker, expected_seq=0))
@@ -494,8 +494,8 @@ async def test_a_dropped_collection_is_not_cleaned_up_until_discovery_has_passed
     retention keeps no marker that would prevent that.
     """
     marker = Marker(position=Position(token=token(5)))
-    assert not await _may_release(marker=marker, before=4)
-    assert await _may_release(marker=marker, before=6)
+    assert not await _may_retire(marker=marker, before=4)
+    assert await _may_retire(marker=marker, before=6)
 
 
 @virtual_time
@@ -506,7 +506,7 @@ async def test_a_dropped_collection_is_not_cleaned_up_while_its_marker_records_a
     would lose the pause.
     """
     marker = Marker(position=Position(token=token(5)), is_paused=True)
-    assert not await _may_release(marker=marker, before=6)
+    assert not await _may_retire(marker=marker, before=6)
 
 
 @virtual_time
@@ -547,7 +547,7 @@ async def test_a_pause_requested_during_the_cleanup_of_a_dropped_collection_is_n
 
 @virtual_time
 async def test_a_marker_that_advances_during_the_cleanup_of_its_collection_is_removed_later():
-    """An owner that hasn't heard of the release yet moves the marker past the retirement record.
+    """An owner that hasn't heard of the retirement yet moves the marker past the retirement record.
 
     The checkpoint has to stay until a newer record covers that marker, or nothing would remove it.
     """
@@ -655,8 +655,8 @@ async def test_a_cleaned_up_collection_counts_as_published_up_to_the_position_of
         await trio.sleep(_SETTLED_S)
         now = await servers.source.current_token()
         await trio.sleep(_SETTLED_S)
-        assert await servers.requests.released_until(ns("tenant_1")) >= now
-        assert await servers.requests.released_until(ns("tenant_2")) is None
+        assert await servers.requests.retired_until(ns("tenant_1")) >= now
+        assert await servers.requests.retired_until(ns("tenant_2")) is None
 
 
 @virtual_time

@@ -108,11 +108,11 @@ async def test_lost_checkpoints_are_reported_only_where_no_marker_replaces_them(
     assert await site.serve(watched) == ["database crm"]
 
 
-@pytest.mark.parametrize("is_released", [False, True])
+@pytest.mark.parametrize("is_retired", [False, True])
 @virtual_time
-async def test_a_glob_with_lost_checkpoints_and_expired_markers_is_reported(site, is_released):
+async def test_a_glob_with_lost_checkpoints_and_expired_markers_is_reported(site, is_retired):
     await site.serve("u*", write=["users"])
-    if is_released:
+    if is_retired:
         site.source.drop("users")
         await site.serve("u*", seconds=45)
     site.checkpoints.drop()
@@ -169,16 +169,16 @@ async def test_a_glob_that_moves_during_a_long_outage_is_reported(
     assert await site.serve(after, nats_stream_name=stream) == [expected]
 
 
-@pytest.mark.parametrize("is_released", [False, True])
+@pytest.mark.parametrize("is_retired", [False, True])
 @virtual_time
-async def test_a_new_stream_reports_a_dropped_collection_unless_it_was_released(site, is_released):
-    """The checkpoint for the first stream outlasts the release, and must not raise an alert."""
+async def test_a_new_stream_reports_a_dropped_collection_unless_it_was_retired(site, is_retired):
+    """The checkpoint for the first stream outlasts the retirement, and must not raise an alert."""
     await site.serve("u*", write=["users"])
     await site.serve("u*", write=["users"], nats_stream_name="reports")
     site.source.drop("users")
-    if is_released:
+    if is_retired:
         await site.serve("u*", seconds=45, nats_stream_name="reports")
-    assert await site.serve("u*", nats_stream_name="payments") == ([] if is_released else [_GLOB])
+    assert await site.serve("u*", nats_stream_name="payments") == ([] if is_retired else [_GLOB])
 
 
 @pytest.mark.parametrize("calls", range(2, 42, 8))
@@ -300,7 +300,7 @@ async def test_a_wider_glob_that_was_removed_long_ago_raises_no_alert(site):
 
 @pytest.mark.parametrize("has_marker", [False, True])
 @virtual_time
-async def test_a_released_and_recreated_collection_raises_no_alert(site, has_marker):
+async def test_a_retired_and_recreated_collection_raises_no_alert(site, has_marker):
     await site.serve("u*", write=["users"])
     site.source.drop("users")
     async with site.instance("u*").running():

@@ -63,7 +63,7 @@ def snapshots_are_complete(world):
 def links_lead_to_the_previous_event(world):
     """`Mnc-Previous` points to the previous event, which lets consumers detect a loss.
 
-    Tenants are exempt, because their links start over after a release.
+    Tenants are exempt, because their links start over after a retirement.
     """
     events = _by_collection(world.stream.history, "cs")
     for name in BUSY + QUIET:
@@ -101,7 +101,7 @@ def markers_are_renewed(world):
 
 
 def the_cluster_is_healthy(world):
-    """Every instance is ready, every collection has one owner, and dropped tenants are released."""
+    """Every instance is ready, every collection has one owner, and dropped tenants are retired."""
     for instance in world.instances:
         for reason in instance.service.probes.readiness():
             yield f"{instance} isn't ready: {reason}"

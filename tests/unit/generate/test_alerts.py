@@ -170,7 +170,7 @@ def _dead_letters(lane, minute):
 def _dead_letter_and_drop(lane, minute):
     if minute == 3:
         lane.publish_dead_letter()
-        lane.close(is_released=True)
+        lane.close(is_retired=True)
 
 
 _BEHAVIOURS = {

@@ -37,7 +37,7 @@ _BATCH = events(11, 14)
         (checkpoint(10, stream_seq=7, epoch=1), checkpoint(10, stream_seq=8, epoch=2), None),
         # The marker is gone: the stream was purged or recreated.
         (checkpoint(10, stream_seq=7), None, None),
-        # Only an event is left, because the collection was released and its marker has expired.
+        # Only an event is left, because the collection was retired and its marker has expired.
         (checkpoint(10, stream_seq=7), checkpoint(14, stream_seq=0), None),
         # The marker has the expected number but an unknown position: the stream was recreated.
         (checkpoint(10, stream_seq=7), checkpoint(20, stream_seq=7), None),

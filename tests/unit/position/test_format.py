@@ -44,7 +44,7 @@ _SNAPSHOT = Snapshot(_AT_9, 3, "k", UNKNOWN_QUERY, 50, 100, 1, "z")
                 checkpoints_id="a1",
                 generation=_GENERATION,
                 is_paused=True,
-                is_released=True,
+                is_retired=True,
             ),
             (
                 b'{"token":"820000000900000000","epoch":4,"lastEvent":{"t":7,"i":0},'

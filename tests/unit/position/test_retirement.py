@@ -1,4 +1,4 @@
-"""Which checkpoints are obsolete after mnc has released (stopped tracking) dropped collections."""
+"""Which checkpoints are obsolete after mnc has retired (stopped tracking) dropped collections."""
 
 from dataclasses import replace
 
@@ -20,8 +20,8 @@ _RECORD = RetirementRecord(
 @pytest.mark.parametrize(
     ("name", "found_after", "is_obsolete"),
     [
-        pytest.param("tenant_2", None, True, id="released"),
-        pytest.param("tenant_2", token(3), True, id="released again"),
+        pytest.param("tenant_2", None, True, id="retired"),
+        pytest.param("tenant_2", token(3), True, id="retired again"),
         pytest.param("tenant_2", token(5), False, id="recreated"),
         pytest.param("tenant_1", None, False, id="still watched"),
         pytest.param("tenant_old", None, False, id="excluded"),
@@ -29,10 +29,10 @@ _RECORD = RetirementRecord(
         pytest.param("crm.tenant_2", None, False, id="in another database"),
     ],
 )
-def test_a_checkpoint_is_obsolete_only_if_its_collection_was_dropped_and_released(
+def test_a_checkpoint_is_obsolete_only_if_its_collection_was_dropped_and_retired(
     name, found_after, is_obsolete
 ):
-    """`mnc` "releases" a dropped collection: after publishing the drop, it stops watching the name.
+    """`mnc` retires a dropped collection: after publishing the drop, it stops watching the name.
 
     Only then may the checkpoint be deleted. The checkpoint stays valid if the collection was
     recreated since, or if the configured globs merely don't select it, so that it can resume later.
@@ -40,10 +40,10 @@ def test_a_checkpoint_is_obsolete_only_if_its_collection_was_dropped_and_release
     assert _RECORD.is_obsolete(ns(name), found_after) == is_obsolete
 
 
-def test_releasing_a_dropped_collection_does_not_affect_its_namesakes_in_other_databases():
-    """`mnc` "releases" a dropped collection: it stops watching it and discards its checkpoint.
+def test_retiring_a_dropped_collection_does_not_affect_its_namesakes_in_other_databases():
+    """`mnc` retires a dropped collection: it stops watching it and discards its checkpoint.
 
-    Releasing `t_2.users` must not release `t_1.users`, which is still watched, or `crm.users`,
+    Retiring `t_2.users` must not retire `t_1.users`, which is still watched, or `crm.users`,
     which the glob doesn't match.
     """
     record = replace(
@@ -57,7 +57,7 @@ def test_releasing_a_dropped_collection_does_not_affect_its_namesakes_in_other_d
 
 
 def test_the_list_of_released_collections_keeps_the_latest_thousand_without_duplicates():
-    """`mnc` remembers the dropped collections that it has recently stopped watching ("released").
+    """`mnc` remembers the dropped collections that it has recently stopped watching ("retired").
 
     CLI commands use the list to distinguish such a collection from a misspelt name. A collection
     that is dropped a second time moves to the end of the list.

@@ -47,7 +47,7 @@ from mnc.position.model import (
 from mnc.position.plan import (
     ConfirmNoInterruption,
     ConfirmNoLaterEvent,
-    ConfirmNotReleased,
+    ConfirmNotRetired,
     FinishRequests,
     ReadAgain,
     RememberSnapshots,
@@ -236,7 +236,7 @@ _EMPTY_AT_8 = replace(
     first=replace(progress_at(at(8)), is_empty=True),
 )
 
-_RELEASES = {
+_RETIREMENTS = {
     "an obsolete checkpoint starts no lane": Row(
         _BOTH_AT_5._replace(retirement=_RETIREMENT), ([], CheckpointUnavailableError), policy=_GLOB
     ),
@@ -247,7 +247,7 @@ _RELEASES = {
         Stored(None, replace(_EMPTY_AT_8, position=at(9))), _marks(at(9), fence=0, is_first=True)
     ),
     "nor does a later marker, since an earlier collection may have had the name": Row(
-        Stored(stream_at(at(3), is_released=True, checkpoints_id="old"), _EMPTY_AT_8), _marks(at(8))
+        Stored(stream_at(at(3), is_retired=True, checkpoints_id="old"), _EMPTY_AT_8), _marks(at(8))
     ),
     "a later marker repeats that the collection began empty": Row(
         Stored(stream_at(at(9), began_empty=True, connector="other"), _EMPTY_AT_8),
@@ -259,18 +259,18 @@ _RELEASES = {
             saved_at(at(8), first=8, stream_seq=0, found_after=token(7)),
             retirement=_RETIREMENT,
         ),
-        _marks(at(8), ConfirmNotReleased(token(7)), fence=0, is_first=True, is_new_name=True),
+        _marks(at(8), ConfirmNotRetired(token(7)), fence=0, is_first=True, is_new_name=True),
         {WasPublishedElsewhere(): False},
         policy=_GLOB,
     ),
-    "a recreated collection ignores the released marker": Row(
-        Stored(stream_at(at(3), is_released=True, checkpoints_id="old"), saved_at(at(8), first=8)),
+    "a recreated collection ignores the retired marker": Row(
+        Stored(stream_at(at(3), is_retired=True, checkpoints_id="old"), saved_at(at(8), first=8)),
         _marks(at(8)),
         policy=_GLOB,
     ),
     "a recreated collection ignores the last event of its predecessor": Row(
         Stored(StreamPosition(position=at(3), stream_seq=0), saved_at(at(8), first=8)),
-        _marks(at(8), ConfirmNotReleased(None), fence=0),
+        _marks(at(8), ConfirmNotRetired(None), fence=0),
         policy=_GLOB,
     ),
     "so it does in a stream without markers": Row(
@@ -706,7 +706,7 @@ _BUCKETS = {
 
 _OLD_MARKER = stream_at(at(5), database=None, checkpoints_id=None)
 
-_EARLIER_RELEASES = {
+_EARLIER_RETIREMENTS = {
     "a marker without an id gets one": Row(Stored(_OLD_MARKER, saved_at(at(5))), _marks(at(5))),
     "its bucket is adopted": Row(
         Stored(_OLD_MARKER, saved_at(at(5))),
@@ -785,14 +785,14 @@ _ROWS = {
     **_FORGETTING,
     **_RESTARTS,
     **_OWNERS,
-    **_RELEASES,
+    **_RETIREMENTS,
     **_RETENTION,
     **_DATA_LOSS,
     **_PARTIAL_SNAPSHOTS,
     **_REQUESTS,
     **_LOST_HISTORY,
     **_BUCKETS,
-    **_EARLIER_RELEASES,
+    **_EARLIER_RETIREMENTS,
 }
 
 

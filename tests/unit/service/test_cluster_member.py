@@ -24,20 +24,20 @@ _KEYS = AssignedKeys(_settings("shop", "users"))
 class FakeDiscovery:
     """A fake discovery, built from collection keys, that counts its listings and checks."""
 
-    def __init__(self, known, released=(), selections=_SELECTIONS):
+    def __init__(self, known, retired=(), selections=_SELECTIONS):
         self.selections = selections
         self.found = known
         self.listed = self.checked = 0
-        self._released = released
+        self._retired = retired
 
     @property
     def known(self):
         self.listed += 1
         return {Namespace.of(key, home=self.selections.home) for key in self.found}
 
-    def is_released(self, namespace):
+    def is_retired(self, namespace):
         self.checked += 1
-        return namespace.key(home=self.selections.home) in self._released
+        return namespace.key(home=self.selections.home) in self._retired
 
 
 def test_a_new_leader_keeps_assigned_collections_that_still_match_the_watch_list():
@@ -46,7 +46,7 @@ def test_a_new_leader_keeps_assigned_collections_that_still_match_the_watch_list
     The leader keeps the collections that its predecessor assigned, except those that are known to
     be dropped or are no longer watched.
     """
-    watched = WatchedCollections(FakeDiscovery({"users"}, released={"orders_2"}), _KEYS)
+    watched = WatchedCollections(FakeDiscovery({"users"}, retired={"orders_2"}), _KEYS)
     shared = {"users", "orders_1", "orders_2", "orders_old", "movies"}
     assert watched.given(shared) == {"users", "orders_1"}
 
@@ -72,7 +72,7 @@ def test_a_new_leader_checks_inherited_collections_in_batches_of_1000():
     among 5,000 have been found.
     """
     names = [f"orders_{number}" for number in range(5000)]
-    discovery = FakeDiscovery(set(), released=set(names[::2]))
+    discovery = FakeDiscovery(set(), retired=set(names[::2]))
     watched = WatchedCollections(discovery, _KEYS)
     shared = watched.given(set(names))
     assert discovery.checked == 1000

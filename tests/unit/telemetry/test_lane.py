@@ -287,7 +287,7 @@ def test_a_late_state_change_does_not_recreate_the_metrics_of_a_removed_collecti
     """
     lanes = LaneTelemetries(metrics := Metrics())
     lane = lanes.open(lifecycle := Lifecycle(NAMESPACE))
-    lanes.close(NAMESPACE, is_released=True)
+    lanes.close(NAMESPACE, is_retired=True)
     lifecycle.enter(Starting())
     lane.lifecycle.checkpointed()
     assert "collection=" not in exposed(metrics)
@@ -337,13 +337,13 @@ def lifecycles():
     return Lifecycles()
 
 
-def _release_with_an_alarm(lifecycles, lanes, name):
+def _retire_with_an_alarm(lifecycles, lanes, name):
     lifecycle = lifecycles.open(ns(name))
     lane = lanes.open(lifecycle)
     lane.captured(1)
     lane.incomplete("fullDocument", "missing", 1)
     lifecycles.close(lifecycle.namespace)
-    lanes.close(lifecycle.namespace, is_released=True)
+    lanes.close(lifecycle.namespace, is_retired=True)
 
 
 @virtual_time
@@ -358,7 +358,7 @@ async def test_the_alerting_counters_of_a_dropped_collection_are_kept_for_an_hou
     lane = lanes.open(lifecycles.open(NAMESPACE))
     lane.position_renewed(lost=Position(token=_LOST), found=Position(token=_FOUND))
     lane.recovered([dead_letter(event(1), PayloadTooLargeError("large"), subject="")])
-    _release_with_an_alarm(lifecycles, lanes, "users")
+    _retire_with_an_alarm(lifecycles, lanes, "users")
     await trio.sleep(3599)
     lines = (it for it in exposed(metrics).splitlines() if 'collection="users"' in it)
     assert {it.partition("{")[0] for it in lines if "_created" not in it} == {
@@ -383,7 +383,7 @@ async def test_counters_are_kept_only_for_the_most_recently_dropped_collections(
     lanes = LaneTelemetries(metrics := Metrics())
     with capture_logs():
         for number in range(150):
-            _release_with_an_alarm(lifecycles, lanes, f"tenant_{number}")
+            _retire_with_an_alarm(lifecycles, lanes, f"tenant_{number}")
     assert exposed(metrics).count("mnc_events_incomplete_total{") == 120
     assert '"tenant_149"' in exposed(metrics)
 

@@ -66,7 +66,7 @@ async def test_a_collection_has_its_own_series_only_while_it_has_a_problem():
     assert scrape["mnc_lag_seconds_count"] == {"": 1, "late": 1}
     assert scrape["mnc_lane_paused"] == {"": 0, "paused": 1}
     assert scrape["mnc_lane_capturing"] == {"": 2, "paused": 0}
-    paused.close(is_released=False)
+    paused.close(is_retired=False)
     await trio.sleep(301)
     assert _named(_scrape(instance)) == set()
 
@@ -109,7 +109,7 @@ async def test_the_dead_letter_counter_of_a_dropped_collection_is_kept_for_an_ho
     lane.publish_dead_letter()
     if is_scraped_first:
         _scrape(instance)
-    lane.close(is_released=True)
+    lane.close(is_retired=True)
     await trio.sleep(KEPT_S - 1)
     assert _scrape(instance)["mnc_events_dead_lettered_total"] == {"users": 1}
     await trio.sleep(2)
@@ -144,7 +144,7 @@ async def test_every_published_batch_is_counted_in_exactly_one_series(seed, monk
             lanes[name].publish(lag_s=choose.choice([0, 0, 0, 0, 100]))
             batches += 1
             if choose.random() < 0.2:
-                lanes.pop(name).close(is_released=choose.random() < 0.5)
+                lanes.pop(name).close(is_retired=choose.random() < 0.5)
         if choose.random() < 0.3:
             list(islice(instance.metrics.exposition(), choose.randrange(30)))
         scrape()

@@ -104,10 +104,10 @@ async def _unknown(settings: Settings, named: Iterable[Namespace]) -> Sequence[N
 async def has_existed(settings: Settings, requests: MongoRequests, namespace: Namespace) -> bool:
     """Return whether a name without a checkpoint is a collection's, rather than misspelt.
 
-    A retirement record covers every name that matches its globs, and lists only the latest released
+    A retirement record covers every name that matches its globs, and lists only the latest retired
     ones. Earlier ones are recognised by their events, if NATS answers. Raises CheckpointError.
     """
-    if await requests.was_released_recently(namespace) or await requests.exists(namespace):
+    if await requests.was_retired_recently(namespace) or await requests.exists(namespace):
         return True
     stream, has_events = settings.stream_of(namespace), False
     location = EventLocation.assumed(settings.subjects_of(stream), settings.key_of(namespace))

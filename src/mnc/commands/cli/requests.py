@@ -53,7 +53,7 @@ json_option = click.option(
 
 
 def unwatched(name: str, stream: str) -> CheckpointRefusedError:
-    """Return the error for a name that has no checkpoint and wasn't released."""
+    """Return the error for a name that has no checkpoint and wasn't retired."""
     return CheckpointRefusedError(
         f"{name} isn't watched for stream {stream} yet",
         remedy="check that the collection exists, and start `mnc serve` first; with "
@@ -210,7 +210,7 @@ async def _check_preconditions(
         name = settings.key_of(namespace)
         state = await requests.state(namespace)
         if state is None:
-            is_covered = await requests.released_until(namespace) is not None
+            is_covered = await requests.retired_until(namespace) is not None
             if not (is_covered and await has_existed(settings, requests, namespace)):
                 rejections.append(request.no_checkpoint(name, settings.stream_of(namespace)))
             else:
@@ -261,7 +261,7 @@ async def _wait(
                     tell(f"{name} hasn't picked up the request yet: {text}")
             waited_s = trio.current_time() - began_at
             await trio.sleep(min(max(waited_s / 10, _SHORTEST_POLL_S), _LONGEST_POLL_S))
-    if request.is_lost_with_checkpoint and await requests.released_until(namespace) is None:
+    if request.is_lost_with_checkpoint and await requests.retired_until(namespace) is None:
         raise _dropped()
     return request.done, None  # a retirement waits for all requests
 

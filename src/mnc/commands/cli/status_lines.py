@@ -59,8 +59,8 @@ def sections(status: Status, reasons: Sequence[str]) -> Iterator[Section]:
     )
     rows = [(*collection_cells(each, home), each.get("owner", "")) for each in others]
     yield Section("collections of other instances", (*header, "owner"), rows)
-    released = [collection_cells(each, home) for each in status.get("released_collections", ())]
-    yield Section("released collections", header, released)
+    retired = [collection_cells(each, home) for each in status.get("released_collections", ())]
+    yield Section("released collections", header, retired)
     yield stream_section(status)
     counted = [it for it in status["streams"] if "subjects" in it]
     rows = [(it["stream"], subjects_cell(it)) for it in counted]
@@ -84,9 +84,9 @@ def sections(status: Status, reasons: Sequence[str]) -> Iterator[Section]:
 
 
 def all_collections(status: Status) -> Sequence[CollectionStatus]:
-    """Return the collections of all instances, and the released ones."""
-    others, released = status.get("other_collections", ()), status.get("released_collections", ())
-    return [*status["collections"], *others, *released]
+    """Return the collections of all instances, and the retired ones."""
+    others, retired = status.get("other_collections", ()), status.get("released_collections", ())
+    return [*status["collections"], *others, *retired]
 
 
 def affected(names: Iterable[str], home: str) -> str:

@@ -104,9 +104,9 @@ def verify(
 
 
 async def _check_name(settings: Settings, requests: MongoRequests, namespace: Namespace) -> None:
-    """Reject a misspelt name, which would otherwise count as a released collection."""
+    """Reject a misspelt name, which would otherwise count as a retired collection."""
     collection = settings.key_of(namespace)
-    if await requests.state(namespace) is None and await requests.released_until(namespace):
+    if await requests.state(namespace) is None and await requests.retired_until(namespace):
         if not await has_existed(settings, requests, namespace):
             raise unwatched(collection, settings.stream_of(namespace))
         tell(f"{collection} was dropped or doesn't exist yet, so it has no documents")

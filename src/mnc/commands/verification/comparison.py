@@ -136,7 +136,7 @@ class Comparison:
                     collection=settings.mongo_resume_tokens_collection,
                     stream_of=settings.stream_of,
                 ),
-                released_until=partial(requests.released_until, namespace),
+                retired_until=partial(requests.retired_until, namespace),
                 changes=MongoChangeSource(
                     self.mongo, options=self._lane_settings.options(namespace)
                 ),

@@ -145,8 +145,8 @@ class Verification:
     """Returns the sequence number below which `messages` may have expired by now, or 0."""
     in_stream: Callable[[], Awaitable[LastPositions]]
     checkpoints: MongoCheckpointStore
-    released_until: Callable[[], Awaitable[ResumeToken | None]]
-    """See `MongoRequests.released_until`."""
+    retired_until: Callable[[], Awaitable[ResumeToken | None]]
+    """See `MongoRequests.retired_until`."""
     changes: MongoChangeSource
     documents: MongoDocuments
     encode: Encode
@@ -496,10 +496,10 @@ class Verification:
     async def _position(self) -> Position:
         """Return the collection's current position. Raises NotVerifiableError if it is paused."""
         in_stream = (await self.in_stream()).fenced_by_marker
-        released_until = await self.released_until()  # BEFORE the checkpoint, which may appear
+        retired_until = await self.retired_until()  # BEFORE the checkpoint, which may appear
         stored, requests = await self.checkpoints.inspect(self.namespace)
-        if stored is None and released_until is not None:
-            return Position(token=released_until)
+        if stored is None and retired_until is not None:
+            return Position(token=retired_until)
         if requests.must_pause:
             remedy = f"`mnc resume {collection_argument(self.namespace)}` lets it continue"
             raise NotVerifiableError("it is paused", remedy=remedy)

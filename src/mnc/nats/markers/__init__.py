@@ -10,7 +10,7 @@
 | `marker_placement` | when to renew a marker, and whether to roll up its predecessors |
 | `exposed_consumers` | which consumers a rollup can harm |
 | `rollup_guard` | when a rollup harms no consumer |
-| `released_markers` | the expiry of the markers of released collections |
+| `retired_markers` | the expiry of the markers of retired collections |
 | `other_streams` | a collection's markers in the account's other streams |
 | `event_location` | a collection's events, under whichever subjects they were published |
 """

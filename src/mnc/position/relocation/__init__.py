@@ -29,7 +29,7 @@ inherited.
 What can't be inherited
 -----------------------
 
-The retirement record stays behind with the checkpoints, and a released collection has no marker.
+The retirement record stays behind with the checkpoints, and a retired collection has no marker.
 Discovery's position is lost too, unless a marker in the previous stream leads to those checkpoints.
 So a move of the checkpoints can go wrong in three ways:
 
@@ -37,13 +37,13 @@ So a move of the checkpoints can go wrong in three ways:
 | --- | --- | --- |
 | is created or recreated during the move | the stream or the globs | are skipped |
 | is dropped during the move | the stream | are skipped |
-| was released, and has an older record | its subjects (the default database) | are repeated |
+| was retired, and has an older record | its subjects (the default database) | are repeated |
 
 The streams show that such a move has happened, but not whether a collection was affected. An error
 would also stop the moves that lose nothing, so `uncertainty` reports the period in a warning.
 It also warns of two cases with the same checkpoint collection. Discovery inherits no position for a
-dropped collection that changes its stream before it is released. And a collection that has a marker
-but no checkpoint begins now, whether it was released, forgotten, or added after a restored backup.
+dropped collection that changes its stream before it is retired. And a collection that has a marker
+but no checkpoint begins now, whether it was retired, forgotten, or added after a restored backup.
 
 Changes can also be skipped if a move is interrupted, reverted and repeated. The warning is then
 `position.found_elsewhere`. `mnc.service.uncertain_starts` records the losses that one collection's

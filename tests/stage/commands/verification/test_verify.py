@@ -102,7 +102,7 @@ def state(tmp_path):
         yield state
 
 
-async def _never_released():
+async def _never_retired():
     return None
 
 
@@ -124,7 +124,7 @@ async def _verify(
         last_seq=cluster.last_seq,
         in_stream=cluster.in_stream,
         checkpoints=FakeCheckpointCollection().store(),
-        released_until=_never_released,
+        retired_until=_never_retired,
         changes=cluster,
         documents=documents,
         encode=FakeLaneSettings().encode,

@@ -57,7 +57,7 @@ def test_the_final_marker_of_a_dropped_collection_gets_a_new_fence_and_keeps_unk
     The marker is a copy of the previous one, flagged `released`. The copy keeps fields from newer
     versions of mnc, but omits `renews`, the field that keeps an earlier fence valid.
     """
-    payload = _stored(to_json({**_POSITION, **_UNKNOWN, "renews": 5})).encode_released(covers=70)
+    payload = _stored(to_json({**_POSITION, **_UNKNOWN, "renews": 5})).encode_retired(covers=70)
     assert payload == to_json({**_POSITION, **_UNKNOWN, "released": True, "covers": 70})
 
 

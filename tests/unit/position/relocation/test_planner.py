@@ -179,7 +179,7 @@ _NEW_OR_MOVED = {
         },
         _SAME_NAME,
     ),
-    "a released collection gets no checkpoint": Row(
+    "a retired collection gets no checkpoint": Row(
         Stored(retirement=_RETIREMENT), ([], CheckpointUnavailableError), policy=_GLOB
     ),
     "an obsolete checkpoint isn't settled": Row(
@@ -321,7 +321,7 @@ _OTHER_STREAMS = {
     "nor does a collection that is to be forgotten": Row(
         _NEW._replace(requests=Requests(forget=100)), _settles()
     ),
-    "nor does a collection that was released since": Row(
+    "nor does a collection that was retired since": Row(
         Stored(None, replace(_NEW.checkpoint, found_after=token(7))), _settles()
     ),
     "a new collection searches the other streams": Row(_NEW, _settles(), {OtherMarkers(): {}}),
@@ -364,8 +364,8 @@ _OTHER_STREAMS = {
         _found(_LEFT),
         _SAME_NAME,
     ),
-    "the marker of a released collection is ignored": Row(
-        _NEW, _settles(), _found(replace(_LEFT, is_released=True)), _SAME_NAME
+    "the marker of a retired collection is ignored": Row(
+        _NEW, _settles(), _found(replace(_LEFT, is_retired=True)), _SAME_NAME
     ),
     "a pause before the collection has caught up in another stream is adopted": Row(
         Stored(stream_at(at(7), checkpoints_id="dropped"), saved_at(at(7), first=7, stream_seq=0)),
@@ -481,8 +481,8 @@ _REPEATED_MOVES = {
     "a repeated move skips nothing if the previous stream's checkpoint has caught up": Row(
         _NEW, _settles(), _others(_in("old", at(8))) | _found(_RETURNED), _SAME_NAME
     ),
-    "a released marker in the previous stream isn't reported as a repeated move": Row(
-        _NEW, _settles(), _RETURNED_AT_3 | _found(replace(_RETURNED, is_released=True)), _SAME_NAME
+    "a retired marker in the previous stream isn't reported as a repeated move": Row(
+        _NEW, _settles(), _RETURNED_AT_3 | _found(replace(_RETURNED, is_retired=True)), _SAME_NAME
     ),
     "another connector that lags behind isn't reported as a repeated move": Row(
         _NEW,
@@ -495,54 +495,54 @@ _REPEATED_MOVES = {
     ),
 }
 
-_RELEASES_HERE, _ALL_RELEASES = RetirementMarkers(False), RetirementMarkers(True)
-_RELEASED = marker_at(at(5), checkpoints_id="earlier", is_released=True)
-_BEFORE_RELEASE = Stored(None, saved_at(at(3)))
+_RETIREMENTS_HERE, _ALL_RETIREMENTS = RetirementMarkers(False), RetirementMarkers(True)
+_RETIRED = marker_at(at(5), checkpoints_id="earlier", is_retired=True)
+_BEFORE_RETIREMENT = Stored(None, saved_at(at(3)))
 
-_RELEASES = {
-    "a named collection that begins after an unknown release may skip changes": Row(
+_RETIREMENTS = {
+    "a named collection that begins after an unknown retirement may skip changes": Row(
         _NEW,
         _settles(ReportUnknownRetirement(token(5), token(8))),
-        {OtherMarkers(): {}, _ALL_RELEASES: [_RELEASED]},
+        {OtherMarkers(): {}, _ALL_RETIREMENTS: [_RETIRED]},
     ),
     "discovery reports that for the collections of globs": Row(
-        _NEW, _settles(), {OtherMarkers(): {}, _RELEASES_HERE: [_RELEASED]}, _GLOB
+        _NEW, _settles(), {OtherMarkers(): {}, _RETIREMENTS_HERE: [_RETIRED]}, _GLOB
     ),
-    "a snapshot leaves no gap after a release": Row(
+    "a snapshot leaves no gap after a retirement": Row(
         Stored(None, saved_at(with_snapshot(at(8)), stream_seq=0)),
         _settles(),
         {OtherMarkers(): {}},
     ),
-    "another connector's release isn't reported": Row(
+    "another connector's retirement isn't reported": Row(
         _NEW,
         _settles(),
-        {OtherMarkers(): {}, _ALL_RELEASES: [replace(_RELEASED, connector="other")]},
+        {OtherMarkers(): {}, _ALL_RETIREMENTS: [replace(_RETIRED, connector="other")]},
         _SAME_NAME,
     ),
-    "a collection that continues before an unknown release may repeat changes": Row(
-        _BEFORE_RELEASE,
+    "a collection that continues before an unknown retirement may repeat changes": Row(
+        _BEFORE_RETIREMENT,
         _settles(ReportUnknownRetirement(token(5), token(3))),
-        {_RELEASES_HERE: [_RELEASED]},
+        {_RETIREMENTS_HERE: [_RETIRED]},
     ),
-    "a release with the present checkpoints is in the retirement record": Row(
-        _BEFORE_RELEASE, _settles(), {_RELEASES_HERE: [replace(_RELEASED, checkpoints_id=ID)]}
+    "a retirement with the present checkpoints is in the retirement record": Row(
+        _BEFORE_RETIREMENT, _settles(), {_RETIREMENTS_HERE: [replace(_RETIRED, checkpoints_id=ID)]}
     ),
-    "nothing is repeated after a last event that follows the release": Row(
-        _BEFORE_RELEASE._replace(in_stream=StreamPosition(position=at(6), stream_seq=0)),
+    "nothing is repeated after a last event that follows the retirement": Row(
+        _BEFORE_RETIREMENT._replace(in_stream=StreamPosition(position=at(6), stream_seq=0)),
         _settles(),
-        {_RELEASES_HERE: [_RELEASED]},
+        {_RETIREMENTS_HERE: [_RETIRED]},
     ),
 }
 
 _CHECKPOINTS = _NEW_OR_MOVED | _MISSING_CHECKPOINTS | _PAUSES
-_ROWS = _CHECKPOINTS | _OTHER_STREAMS | _REPEATED_MOVES | _RELEASES
+_ROWS = _CHECKPOINTS | _OTHER_STREAMS | _REPEATED_MOVES | _RETIREMENTS
 
 
 def _planned(planner, row):
-    """Plan a row, by default with no other checkpoints and no markers of released collections."""
+    """Plan a row, by default with no other checkpoints and no markers of retired collections."""
     usual = _others() | {
-        _RELEASES_HERE: (),
-        _ALL_RELEASES: (),
+        _RETIREMENTS_HERE: (),
+        _ALL_RETIREMENTS: (),
         LeftCheckpoint("old", "dropped"): None,
     }
     return planned(planner, row, {key: it for key, it in usual.items() if key not in row.answers})

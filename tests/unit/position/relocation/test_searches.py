@@ -28,8 +28,8 @@ _A_MINUTE_EARLIER = ResumeToken.before(token(5).cluster_time.seconds - 60)
         ({"checkpoints_id": "dropped"}, "north", None),
         ({"checkpoints_id": None}, _DATABASE, None),
         ({}, _DATABASE, None),
-        ({"checkpoints_id": "dropped", "is_released": True}, _DATABASE, token(5)),
-        ({"is_released": True}, _DATABASE, None),
+        ({"checkpoints_id": "dropped", "is_retired": True}, _DATABASE, token(5)),
+        ({"is_retired": True}, _DATABASE, None),
     ],
 )
 def test_collection_discovery_resumes_from_old_markers_after_the_checkpoints_were_dropped(

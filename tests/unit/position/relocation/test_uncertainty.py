@@ -20,8 +20,8 @@ _A_MINUTE_EARLIER = ResumeToken.before(token(5).cluster_time.seconds - 60)
         ({"connector": "theirs"}, NAMESPACE.database, None),
         ({"checkpoints_id": ID}, NAMESPACE.database, None),
         ({"checkpoints_id": None}, NAMESPACE.database, None),
-        ({"is_released": True}, ALL_DATABASES, token(5)),
-        ({"is_released": True, "database": ALL_DATABASES}, "north", token(5)),
+        ({"is_retired": True}, ALL_DATABASES, token(5)),
+        ({"is_retired": True, "database": ALL_DATABASES}, "north", token(5)),
     ],
 )
 def test_collection_discovery_reports_a_gap_if_this_connector_ran_before_with_other_checkpoints(

@@ -1,4 +1,4 @@
-"""Let the position markers of released collections expire.
+"""Let the position markers of retired collections expire.
 
 A marker is replaced by a copy with a short time to live. Unlike a purge, that write is fenced, so
 it can't remove a marker that an owner has written since, and it needs no further permission.
@@ -9,7 +9,7 @@ the retirement record's position, in one *retirement marker* for each discovery.
 retirement marker, the stream records no retirement, and only the other markers say where discovery
 begins.
 
-Both kinds of marker follow the rules of `mnc.nats.markers.marker_placement`. A released marker only
+Both kinds of marker follow the rules of `mnc.nats.markers.marker_placement`. A retired marker only
 expires if it can roll up the subject's other markers, because one of those would apply again.
 """
 
@@ -47,7 +47,7 @@ from mnc.nats.setup.publishing_mode import keeps_markers
 from mnc.position.model import Marker, StreamPosition
 from mnc.support.concurrency.batched_calls import BatchedCalls
 
-_RELEASED_TTL: Final = "10s"
+_RETIRED_TTL: Final = "10s"
 
 _RETIREMENT_MARKER: Final = "$released"
 """A retirement marker is named `$released.<database>`. No collection name contains a `$`."""
@@ -93,8 +93,8 @@ class RetirementMarkerReader:
         return [None] * len(calls)
 
 
-class ReleasedMarkers:
-    """Expires the markers of released collections in one stream. The methods raise NatsError.
+class RetiredMarkers:
+    """Expires the markers of retired collections in one stream. The methods raise NatsError.
 
     Cancellation: a marker may have been replaced. Every method can safely be repeated.
     """
@@ -113,7 +113,7 @@ class ReleasedMarkers:
         self._estimator = self._lookup.estimator
         self._guard = RollupGuard(self._lookup, lister or ConsumerLister(api))
         self._look = BatchedCalls(self._look_once)
-        """Collections that are released together share a look."""
+        """Collections that are retired together share a look."""
         self._placed: dict[str, PlacedMarker | None] = {}
         """By subject, each retirement marker as it was last found."""
 
@@ -152,7 +152,7 @@ class ReleasedMarkers:
             if last is not None and last.marker.position.token >= marker.position.token:
                 return
             fence = await self._api.delete_marker_seq(subject) if last is None else last.stream_seq
-            payload = MarkerContent(replace(marker, is_released=True)).encode()
+            payload = MarkerContent(replace(marker, is_retired=True)).encode()
             placement = FIRST
             if last is not None:
                 await self._guard.look()
@@ -215,22 +215,22 @@ class ReleasedMarkers:
         """
         last = await self._last_positions(collection)
         reached = last.fenced_by_marker
-        if reached is None or reached.marker is None or reached.marker.is_released:
+        if reached is None or reached.marker is None or reached.marker.is_retired:
             return True
         if reached.position.token >= before:
             return False
         stored = last.stored
         assert stored is not None  # noqa: S101 - there is a marker
         covers = stored.stream_seq if last.event is None else stored.covered_seq
-        payload = stored.encode_released(covers=covers)
-        subject, headers = stored.message.subject, await self._headers_of_released(stored)
+        payload = stored.encode_retired(covers=covers)
+        subject, headers = stored.message.subject, await self._headers_of_retired(stored)
         try:
             await self._store(subject, payload, stored.stream_seq, headers)
         except FenceLostError:
             return False
         return True
 
-    async def _headers_of_released(self, stored: StoredMarker) -> Mapping[str, str]:
+    async def _headers_of_retired(self, stored: StoredMarker) -> Mapping[str, str]:
         """Return the headers of a subject's final marker. These are too rare to need a rest."""
         guard, estimator = self._guard, self._estimator
         await self._look(None)
@@ -239,7 +239,7 @@ class ReleasedMarkers:
             estimator.is_far(placed.oldest) or guard.endangered_by(placed)
         ):
             return appended_to(placed).headers
-        return {**ROLLED_UP.headers, TTL: _RELEASED_TTL if guard.allows_expiry(placed) else "never"}
+        return {**ROLLED_UP.headers, TTL: _RETIRED_TTL if guard.allows_expiry(placed) else "never"}
 
     async def _look_once(self, calls: Sequence[None]) -> Sequence[None]:
         await self._guard.look()

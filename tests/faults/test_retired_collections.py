@@ -1,4 +1,4 @@
-"""mnc releases a dropped collection: it deletes the collection's checkpoint and position marker."""
+"""mnc retires a dropped collection: it deletes the collection's checkpoint and position marker."""
 
 import json
 
@@ -8,9 +8,9 @@ from tests.support.deployment import TOKENS
 from tests.support.jetstream import ask_jetstream, read_messages
 from tests.support.waiting import wait_until
 
-pytestmark = pytest.mark.short_timers("releases")
+pytestmark = pytest.mark.short_timers("retirements")
 
-_RELEASED_S = 120
+_RETIRED_S = 120
 
 
 def _markers(deployment):
@@ -24,11 +24,11 @@ def _markers(deployment):
 def _wait_until_only(deployment, *names):
     """Wait until no other collection has a checkpoint or a marker."""
 
-    def is_released():
+    def is_retired():
         checkpoints = set(deployment.db[TOKENS].distinct("_id.collection")) - {""}
         return checkpoints == _markers(deployment) == set(names)
 
-    wait_until(is_released, timeout_s=_RELEASED_S, what="the release of the dropped collections")
+    wait_until(is_retired, timeout_s=_RETIRED_S, what="the retirement of the dropped collections")
 
 
 def _insert(deployment, *names):
@@ -99,8 +99,8 @@ def test_a_dropped_collection_keeps_its_warnings_and_accepts_commands_after_clea
     for instance in instances:
         status = instance.get("/status").json()
         assert status["collections"] == status["other_collections"] == []
-        (released,) = status["released_collections"]
-        assert released["dead_letters"] == 1
+        (retired,) = status["released_collections"]
+        assert retired["dead_letters"] == 1
         codes = {it["code"] for it in instance.get("/page.json?events=off").json()["troubles"]}
         assert codes - {"collection_missing"} == {"dead_letters"}  # the glob now matches nothing
     shown = deployment.run("status", "--url", str(instances[0].get("/status").url)).stdout
