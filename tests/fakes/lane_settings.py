@@ -59,7 +59,7 @@ class FakeLaneSettings:
     def check(self, namespace):
         """Accept every collection."""
 
-    def form(self, namespace):
+    def bucket_digest(self, namespace):
         """Return None, because no collection has a key-value bucket."""
 
     def hiding(self, _namespace):
@@ -80,5 +80,5 @@ class FakeLaneSettings:
     def options(self, namespace):
         return self.own_options.get(namespace.collection, self._options)
 
-    def remedies(self, namespace):
+    def substitutes(self, namespace):
         return STOPPING

@@ -6,7 +6,7 @@ import trio
 from tests.fakes.faults import Script, one_millisecond
 
 from mnc.encode.payload_reference import PayloadReference
-from mnc.lane.rejected_events import Remedies
+from mnc.lane.rejected_events import Substitutes
 
 
 class FakePayloadStore:
@@ -26,5 +26,5 @@ class FakePayloadStore:
         return PayloadReference(bucket="fake", object=name, bytes=len(payload), sha256=sha256)
 
 
-STOPPING = Remedies(oversize="stop", poison="stop", dead_letters="", payloads=FakePayloadStore())
+STOPPING = Substitutes(oversize="stop", poison="stop", dead_letters="", payloads=FakePayloadStore())
 """The policies that stop a collection until an operator intervenes."""

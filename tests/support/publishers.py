@@ -16,7 +16,7 @@ def publisher_of(stream, *, collection="users", reached=None, epoch=0, **others)
     """Return a publisher that continues at `reached`, or begins the collection."""
     observer = others.get("observer") or RecordingObserver()
     usual = {
-        "remedies": STOPPING,
+        "substitutes": STOPPING,
         "lifecycle": observer.lifecycle,
         "observer": observer,
         "rng": random.Random(1),

@@ -15,7 +15,7 @@ from mnc.nats.buckets.large_payloads import JetStreamPayloadStore
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Remedies:
+class Substitutes:
     """Finds substitutes for the events of a collection that the stream rejects.
 
     A substitute has the event's token and message id, and takes its place in the fenced batch. So

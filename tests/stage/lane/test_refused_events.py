@@ -17,7 +17,7 @@ from mnc.encode.dead_letter import CAUSE_HEADER, ERROR_HEADER, SUBJECT_HEADER
 from mnc.encode.headers import decode_headers
 from mnc.encode.payload_reference import PAYLOAD_HEADER, read_reference
 from mnc.errors import NatsRefusedError, NatsUnavailableError, PayloadTooLargeError
-from mnc.lane.rejected_events import Remedies
+from mnc.lane.rejected_events import Substitutes
 
 _DEAD_LETTERS = "cs_deadletter.users"
 _LARGE = b"." * 2_000_000
@@ -31,10 +31,12 @@ class _Bench:
         self.stream, self._driver = self.nats.stream, self.nats.driver()
         self.store = FakePayloadStore()
         self.observer = RecordingObserver()
-        self.remedies = Remedies(
+        self.substitutes = Substitutes(
             oversize=oversize, poison=poison, dead_letters=_DEAD_LETTERS, payloads=self.store
         )
-        self.publisher = publisher_of(self._driver, remedies=self.remedies, observer=self.observer)
+        self.publisher = publisher_of(
+            self._driver, substitutes=self.substitutes, observer=self.observer
+        )
 
     async def publish(self, *published):
         """Create the stream and publish the events."""
@@ -228,6 +230,6 @@ async def test_a_small_event_that_nats_rejects_as_too_large_stops_publishing(ove
     prepares such a replacement only for large events.
     """
     with pytest.raises(PayloadTooLargeError):
-        await _Bench(oversize=oversize).remedies.substitute(
+        await _Bench(oversize=oversize).substitutes.substitute(
             event(1), PayloadTooLargeError("over max_msg_size")
         )

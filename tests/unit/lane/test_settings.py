@@ -41,7 +41,7 @@ def test_a_poison_event_is_dead_lettered_or_raises_as_configured(value):
     PUBLISH_ON_POISON=deadletter turns the event into a dead letter, and `stop` raises an error.
     """
     settings = _lane_settings(PUBLISH_ON_POISON=value)
-    assert settings.remedies(_USERS).poison == value
+    assert settings.substitutes(_USERS).poison == value
     if value == "stop":
         with pytest.raises(EventUnencodableError):
             settings.encode(_POISON, _USERS)
@@ -96,8 +96,8 @@ def test_changing_the_mask_key_or_field_filters_changes_the_settings_digest(othe
     usual = {"NATS_KV_BUCKET": "{collection}", "NATS_PAYLOAD": "document"}
     usual |= {"MONGO_SNAPSHOT": "when_needed", "MONGO_MASK_FIELDS": "a:hash"}
     usual |= {"MONGO_MASK_KEY": "k" * 16}
-    forms = [_lane_settings(**it).form(_USERS) for it in (usual, usual, usual | other)]
-    assert forms[0] == forms[1] != forms[2]
+    digests = [_lane_settings(**it).bucket_digest(_USERS) for it in (usual, usual, usual | other)]
+    assert digests[0] == digests[1] != digests[2]
 
 
 def test_a_collection_added_with_a_new_config_section_requires_a_restart():

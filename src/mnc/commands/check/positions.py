@@ -37,7 +37,7 @@ _positions = Check("MongoDB", "positions")
 class _Resolved(NamedTuple):
     reached: Mapping[Namespace, ClusterTime]
     errors: Mapping[Namespace, MncError]
-    foreign: Mapping[Namespace, NatsRefusedError]
+    of_other_databases: Mapping[Namespace, NatsRefusedError]
 
 
 def _resolve(
@@ -48,14 +48,14 @@ def _resolve(
     """Return where each collection would continue, or why it can't."""
     reached: dict[Namespace, ClusterTime] = {}
     errors: dict[Namespace, MncError] = {}
-    foreign: dict[Namespace, NatsRefusedError] = {}
+    of_other_databases: dict[Namespace, NatsRefusedError] = {}
     for namespace in watched:
         marker, document = markers.get(namespace), stored.get(namespace)
         if isinstance(marker, StreamPosition):
             try:
                 check_database(marker, namespace)
             except NatsRefusedError as error:
-                foreign[namespace] = error
+                of_other_databases[namespace] = error
                 continue
         if isinstance(marker, NatsError):
             errors[namespace] = marker
@@ -63,7 +63,7 @@ def _resolve(
             errors[namespace] = document
         elif checkpoint := resume_from(marker, document):
             reached[namespace] = checkpoint.position.token.cluster_time
-    return _Resolved(reached, errors, foreign)
+    return _Resolved(reached, errors, of_other_databases)
 
 
 def oldest_position(markers: Markers, in_mongo: KnownPositions) -> ClusterTime | None:
@@ -88,13 +88,13 @@ def position_findings(
     def names(namespaces: Sequence[Namespace]) -> str:
         return format_names([settings.key_of(it) for it in namespaces])
 
-    reached, errors, foreign = _resolve(watched, markers, stored)
+    reached, errors, of_other_databases = _resolve(watched, markers, stored)
     if errors:
         yield _unreadable({settings.key_of(it): error for it, error in errors.items()})
-    yield from (_positions.problem(it.message, it.remedy) for it in foreign.values())
+    yield from (_positions.problem(it.message, it.remedy) for it in of_other_databases.values())
     ahead = [it for it, time in reached.items() if is_in_future(time, now=now)]
     lost = [it for it, time in reached.items() if oldest is not None and time < oldest]
-    gone, found = {*ahead, *lost}, {*reached, *errors, *foreign}
+    gone, found = {*ahead, *lost}, {*reached, *errors, *of_other_databases}
     known = [it for it in reached if it not in gone]
     yield from _unusable(settings, markers, in_mongo, ahead=ahead, lost=lost)
     lags_s = {it: now.seconds - reached[it].seconds for it in known}
@@ -154,7 +154,7 @@ def _unusable(
                     "MONGO_ON_HISTORY_LOST decides how to continue",
                     Kind.POSITION_LOST,
                 )
-            case "foreign":
+            case "other_mongodb":
                 found = f"{gap}, and their markers may be another MongoDB's"
                 yield _positions.problem(found, FOREIGN_MARKER_REMEDY, Kind.POSITION_LOST)
             case "forget":
@@ -177,14 +177,14 @@ def _policy_for(
     markers: Markers,
     in_mongo: KnownPositions,
     servers: Sequence[str],
-) -> LostHistory | Literal["foreign"]:
+) -> LostHistory | Literal["other_mongodb"]:
     """Return what `mnc serve` does with a collection whose position has left the oplog."""
     marker, stored = markers.get(lost), (in_mongo.stored or {}).get(lost)
     checkpoint = stored if isinstance(stored, SavedCheckpoint) else None
     found = marker if isinstance(marker, StreamPosition) else None
     is_moved = is_other_address(last_servers(found, checkpoint), servers)
     if is_moved or (found is not None and not is_own_marker(found, checkpoint)):
-        return "foreign"
+        return "other_mongodb"
     return settings.for_collection(lost).lost_history
 
 
