@@ -36,7 +36,7 @@ def exercised_metrics():
     usage["workers"] = [worker_status("mailer", "users") | reported]
     metrics.problems.read_subjects = lambda: [(Kind.CONSUMER_STUCK, "mailer")]
     metrics.read_times_left = lambda: [(NAMESPACE, 60.0)]
-    metrics.streams.read = lambda: [{"stream": "cs", **usage}]
+    metrics.streams.read = lambda: [{"stream": "cs", "subjects": 0, **usage}]
     ClusterTelemetry(metrics.registry)
     lifecycle = Lifecycle(NAMESPACE)
     lane = LaneTelemetry(lifecycle, metrics)

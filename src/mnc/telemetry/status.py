@@ -242,7 +242,7 @@ class StreamStatus(TypedDict):
     """None if the stream has no events."""
     full_in_s: int | None
     """The time until the stream is full at the current rate; None if it won't fill up."""
-    subjects: NotRequired[int]
+    subjects: int
     """How many subjects have messages, each of which takes memory on nats-server."""
     durable_consumers: NotRequired[int | None]
     """How many there are; None if they can't be listed."""

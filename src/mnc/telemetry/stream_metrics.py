@@ -23,7 +23,7 @@ _GAUGES: Final[Sequence[tuple[str, str, Callable[[StreamStatus], float]]]] = (
     (
         "mnc_stream_subjects",
         "The number of subjects in a stream. nats-server keeps all of them in memory.",
-        lambda usage: usage.get("subjects", 0),
+        lambda usage: usage["subjects"],
     ),
     (
         "mnc_stream_oldest_event_age_seconds",

@@ -62,8 +62,7 @@ def sections(status: Status, reasons: Sequence[str]) -> Iterator[Section]:
     retired = [collection_cells(each, home) for each in status.get("released_collections", ())]
     yield Section("released collections", header, retired)
     yield stream_section(status)
-    counted = [it for it in status["streams"] if "subjects" in it]
-    rows = [(it["stream"], subjects_cell(it)) for it in counted]
+    rows = [(it["stream"], count_cell(it["subjects"])) for it in status["streams"]]
     yield Section("subjects", ("stream", "subjects"), rows)
     yield consumer_section(status)
     rows = [
@@ -183,11 +182,6 @@ def stream_section(status: Status) -> Section:
     """Return the size and the forecast of each stream."""
     header = ("stream", "size", "large payloads", "oldest event", "full in", "replicas")
     return Section("streams", header, [*map(_stream, status["streams"])])
-
-
-def subjects_cell(usage: StreamStatus) -> str:
-    """Return the number of a stream's subjects."""
-    return f"{usage['subjects']:,}" if "subjects" in usage else "-"
 
 
 def plain_status(shown: Iterable[Section]) -> Iterator[str]:

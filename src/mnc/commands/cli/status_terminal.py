@@ -16,12 +16,12 @@ from mnc.commands.cli.status_lines import (
     cluster_sections,
     collection_cells,
     consumer_section,
+    count_cell,
     diagnosis_section,
     filter_section,
     instance_facts,
     request_section,
     stream_section,
-    subjects_cell,
     time_left_cell,
     worker_section,
 )
@@ -100,7 +100,7 @@ def _collections(status: Status, collections: Sequence[CollectionStatus]) -> Sec
 
 def _streams(status: Status) -> Section:
     title, header, rows = stream_section(status)
-    subjects = map(subjects_cell, status["streams"])
+    subjects = (count_cell(it["subjects"]) for it in status["streams"])
     with_subjects = [(*row, count) for row, count in zip(rows, subjects, strict=True)]
     return Section(title, (*header, "subjects"), with_subjects)
 

@@ -253,16 +253,14 @@ def test_a_malformed_status_response_is_an_error(answer, place):
 def test_subject_counts_are_printed_on_separate_lines():
     """In plain `mnc status` output, a stream's number of subjects gets its own `subjects` line.
 
-    An extra column in the `streams` line would break scripts. The line is omitted if the instance
-    runs an older version that reports no count.
+    An extra column in the `streams` line would break scripts.
     """
     usage = {"bytes": 9, "payload_bytes": 0, "max_bytes": None, "max_age_s": None, "replicas": 3}
     usage |= {"oldest_event_age_s": None, "full_in_s": None}
-    streams = [{"stream": "cs", "subjects": 1_200_000, **usage}, {"stream": "old", **usage}]
+    streams = [{"stream": "cs", "subjects": 1_200_000, **usage}]
     status = {**_ALONE, "streams": streams}
-    assert _lines(status)[-3:] == [
+    assert _lines(status)[-2:] == [
         "streams\tcs\t9 B\t0 B\t-\t-\t3",
-        "streams\told\t9 B\t0 B\t-\t-\t3",
         "subjects\tcs\t1,200,000",
     ]
     assert "1,200,000" in _shown(status)
@@ -288,7 +286,7 @@ def test_the_status_of_1000_collections_fits_on_one_screen_with_problems_first()
 def test_a_stream_that_the_instance_has_not_used_yet_is_not_shown_as_missing():
     """If the stream exists, `mnc status` describes it as `not used by this instance yet`."""
     usage = {"bytes": 9, "payload_bytes": 0, "max_bytes": None, "max_age_s": None, "replicas": 3}
-    usage |= {"stream": "cs", "oldest_event_age_s": None, "full_in_s": None}
+    usage |= {"stream": "cs", "subjects": 0, "oldest_event_age_s": None, "full_in_s": None}
     usage["consumers"] = [{"name": "mailer", "backlog": 1050, "time_left_s": 60}]
     lines = _lines({**_ALONE, "publishing": {"mode": None}, "streams": [usage]})
     assert "instance\tstream\tcs, not used by this instance yet" in lines
