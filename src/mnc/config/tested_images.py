@@ -9,7 +9,7 @@ import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Final
 
-from mnc.config.aggregation_pipeline import pipeline_stages
+from mnc.config.aggregation_pipeline import conditions_in, pipeline_stages
 from mnc.model import BeforeChange, FullDocument
 
 _WHOLE_EVENT: Final = re.compile(r"\$\$(?:ROOT|CURRENT)\.?")
@@ -69,11 +69,8 @@ def _for_null(query: Mapping[str, object], image: str) -> Mapping[str, object]:
 
 def _queried(query: object) -> Iterator[str]:
     """Yield the paths that a query reads. An empty path stands for the whole event."""
-    for name, part in query.items() if isinstance(query, dict) else ():
-        if name in {"$and", "$or", "$nor"} and isinstance(part, list):
-            for branch in part:
-                yield from _queried(branch)
-        elif name == "$expr":
+    for name, part in conditions_in(query):
+        if name == "$expr":
             yield from _referenced(part)
         elif name == "$jsonSchema":
             yield from re.findall(r"\w+", repr(part))

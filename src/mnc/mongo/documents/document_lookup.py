@@ -18,7 +18,6 @@ Ids and documents stay raw BSON throughout, because decoding and encoding change
 import time
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from contextlib import contextmanager
 from enum import Enum, auto
 from typing import Final, NamedTuple, TypeAlias
 
@@ -26,7 +25,6 @@ import bson
 from bson.binary import UUID_SUBTYPE
 from bson.raw_bson import RawBSONDocument
 from bson.timestamp import Timestamp
-from pymongo.database import Database
 from pymongo.errors import OperationFailure
 
 from mnc.encode.raw_events import read_id
@@ -34,7 +32,6 @@ from mnc.model import ClusterTime
 from mnc.mongo.connection.client import MongoConnection
 from mnc.mongo.connection.failures import DENIED
 from mnc.mongo.connection.read_member import ReadMember
-from mnc.mongo.decode.decoding import Document
 from mnc.mongo.decode.incremental_decoder import Span, as_document, elements
 from mnc.mongo.decode.raw_documents import RAW
 from mnc.mongo.documents.paging import read_all, read_all_bson
@@ -127,7 +124,7 @@ class DocumentLookup:
                 command = _union(group, ids, self._projection)
             else:
                 command = _find(group[0], ids[group[0]], self._projection)
-            with self._calling(group[0].database) as database:
+            with self._connection.calling(group[0].database) as database:
                 raws = read_all_bson(
                     database, command | read_concern, member=self._member, max_bytes=max_bytes
                 )
@@ -192,7 +189,7 @@ class DocumentLookup:
         """Find the index kinds of all targets at once. Needs the privilege `listCollections`."""
         names = [target.collection for target in targets]
         command = {"listCollections": 1, "filter": {"name": {"$in": names}, "type": "collection"}}
-        with self._calling(database) as within:
+        with self._connection.calling(database) as within:
             entries = read_all(within, command, member=self._member)
         listed = {}
         for entry in entries:
@@ -205,7 +202,7 @@ class DocumentLookup:
     def _explain_index(self, target: Target) -> _IdIndex:
         """Find the index kind of one target. Needs only the privilege `find`."""
         find = {"find": target.collection, "filter": {"_id": {"$in": [0, 1]}}}
-        with self._calling(target.database) as database:
+        with self._connection.calling(target.database) as database:
             reply = database.command(
                 {"explain": find, "verbosity": "queryPlanner"},
                 codec_options=RAW,
@@ -215,11 +212,6 @@ class DocumentLookup:
         if b"\x02indexName\x00" not in reply.raw:
             return _IdIndex.NONE
         return _IdIndex.COLLATED if b"\x03collation\x00" in reply.raw else _IdIndex.SIMPLE
-
-    @contextmanager
-    def _calling(self, database: str) -> Iterator[Database[Document]]:
-        with self._connection.explaining():
-            yield self._connection.client[database]
 
 
 def _find(

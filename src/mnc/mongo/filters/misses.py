@@ -68,12 +68,10 @@ class Miss(NamedTuple):
 def examined_filters(own: CollectionSettings) -> Collection[str]:
     """Return the names of the settings that `find_misses` examines."""
     is_set = {
-        "MONGO_QUERY": own.mongo_query != NO_QUERY,
-        "MONGO_PIPELINE": own.mongo_pipeline != NO_PIPELINE,
         "MONGO_WATCH_UPDATES_OF": bool(own.mongo_watch_updates_of),
         ALLOW_LIST: bool(own.mongo_include_fields),
     }
-    return [name for name in is_set if is_set[name]]
+    return [*own.document_filters, *(name for name in is_set if is_set[name])]
 
 
 def proven_filters(

@@ -150,6 +150,9 @@ class _Server:
     def explaining(self):
         return nullcontext()
 
+    def calling(self, _):
+        return nullcontext(self)
+
     def command(self, command, *, codec_options, **_):
         self._queries += 1
         assert self._queries < 100, "the lookup is repeated for ever"
