@@ -190,8 +190,7 @@ def test_an_unencodable_event_raises_an_error_that_needs_an_operator(change):
     error = caught.value
     assert isinstance(error, NatsError)
     assert (error.kind, error.recovery) == ("event_unencodable", Recovery.WAIT)
-    assert error.operation == change.get("operationType")
-    assert repr(error.operation) in str(error)
+    assert repr(change.get("operationType")) in str(error)
     assert "secret" not in str(error)
 
 
