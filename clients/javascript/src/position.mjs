@@ -14,8 +14,8 @@ import { isTransient, toMs } from "./delivery.mjs";
  * @property {number | null} anchor The last delivered event: 0 if there was none, null if unknown.
  * @property {bigint} anchorNs The anchor's timestamp, which identifies it if numbers are reused; 0
  *   once the anchor is known to have been removed.
- * @property {number} preexistingSeq The stream's end when the consumer started without a position. Messages
- *   up to here may have been removed before that start, which is not a loss.
+ * @property {number} preexistingSeq The stream's end when the consumer started without a position.
+ *   Messages up to here may have been removed before that start, which is not a loss.
  */
 
 /**
@@ -37,7 +37,7 @@ export function parsePosition(text) {
   if (!/^\d+@\d+(@\d+((@\d+){3,4})?)?$/.test(text)) {
     throw new TypeError(`${JSON.stringify(text)} is not a position that this client has returned`);
   }
-  const [seq, created, stored = created, anchor, anchorNs = "0", preexistingSeq = seq] = text.split("@");
+  const [seq, created, stored = created, anchor, anchorNs = "0", preexisting = seq] = text.split("@");
   return {
     seq: Number(seq),
     createdS: Number(created),
@@ -45,7 +45,7 @@ export function parsePosition(text) {
     anchor: anchor === undefined ? null : Number(anchor),
     anchorNs: BigInt(anchorNs),
     // The consumer that knew how many messages were left below preexistingSeq is gone.
-    preexistingSeq: Number(anchor) > 0 && Number(seq) < Number(preexistingSeq) ? 0 : Number(preexistingSeq),
+    preexistingSeq: Number(anchor) > 0 && Number(seq) < Number(preexisting) ? 0 : Number(preexisting),
   };
 }
 

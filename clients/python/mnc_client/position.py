@@ -33,10 +33,9 @@ class Position:
     def parse(cls, text: str) -> Position:
         """Read a position that a client has yielded. Raises ValueError for any other text."""
         is_numbers = re.fullmatch(r"[0-9]+(@[0-9]+)*", text)
-        match [int(each) for each in text.split("@")] if is_numbers else []:
-            case [seq, created_s, stored_s, anchor, anchor_ns, preexisting_seq, *rest] if (
-                len(rest) <= 1
-            ):
+        numbers = [int(each) for each in text.split("@")] if is_numbers else []
+        match numbers[:6] + numbers[7:]:  # the seventh is redundant
+            case [seq, created_s, stored_s, anchor, anchor_ns, preexisting_seq]:
                 # Only the previous process knew how many preexisting messages were still pending,
                 # so removals among them can no longer be ignored.
                 preexisting_seq = 0 if anchor and seq < preexisting_seq else preexisting_seq

@@ -9,8 +9,8 @@
  * @property {number | null} anchor The last delivered event: 0 if there was none, null if unknown.
  * @property {bigint} anchorNs The anchor's timestamp, which identifies it if numbers are reused; 0
  *   once the anchor is known to have been removed.
- * @property {number} preexistingSeq The stream's end when the consumer started without a position. Messages
- *   up to here may have been removed before that start, which is not a loss.
+ * @property {number} preexistingSeq The stream's end when the consumer started without a position.
+ *   Messages up to here may have been removed before that start, which is not a loss.
  */
 /**
  * @param {number} seq
@@ -72,8 +72,8 @@ export type Position = {
      */
     anchorNs: bigint;
     /**
-     * The stream's end when the consumer started without a position. Messages
-     * up to here may have been removed before that start, which is not a loss.
+     * The stream's end when the consumer started without a position.
+     * Messages up to here may have been removed before that start, which is not a loss.
      */
     preexistingSeq: number;
 };
