@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -15,7 +16,7 @@ from tests.conformance.harness import client_packages
 from tests.support.consumers import require_current_node, run_tool
 from tests.support.forked import run_mnc
 from tests.support.jetstream import ask_jetstream, read_messages
-from tests.support.manual import code_blocks
+from tests.support.manual import PAGES, code_blocks
 from tests.support.waiting import wait_until
 
 from mnc.commands.embedded.programs import install
@@ -125,6 +126,32 @@ def test_the_manuals_pytest_example_passes_with_the_built_wheel(project, client_
         "import pytest; sys.exit(pytest.main(['-p', 'no:trio', '-p', 'no:anyio', 'test_mail.py']))"
     )
     run_tool(sys.executable, "-c", run, cwd=project)
+
+
+def test_the_manuals_first_worker_runs_on_a_laptop_and_passes_its_test(project):
+    """docs/production.md is the page that a newcomer copies from top to bottom."""
+    options = ("--quiet", "--no-deps", "--target", "installed")
+    run_tool(sys.executable, "-m", "pip", "install", *options, "pytest-asyncio>=1,<2", cwd=project)
+    page = next(it for it in PAGES if it.name == "production.md").read_text()
+    for name, text in re.findall(r"```\w+\n# (\S+)\n(.*?)```", page, re.DOTALL):
+        (project / name).write_text(text)
+    environ = {it: os.environ[it] for it in ("PATH", "TMPDIR")}
+    environ["PYTHONPATH"] = f"installed{os.pathsep}{Path(mnc_client.__file__).parents[1]}"
+    plugins = ("-p", "no:trio", "-p", "no:anyio")
+    subprocess.run(["pytest", *plugins, "test_mailer.py"], cwd=project, env=environ, check=True)
+
+    insert, start = re.findall(r"^python (?:-c .*|mailer.py)$", page, re.MULTILINE)
+    with start_mnc(project / "mnc.toml") as mnc:
+        environ |= {"MONGO_URI": mnc.mongo_uri, "NATS_SERVER_URL": mnc.nats_url}
+        subprocess.run(["bash", "-c", insert], env=environ, check=True)
+        with subprocess.Popen(
+            start.split(), cwd=project, env=environ, stdout=subprocess.PIPE, text=True
+        ) as mailer:
+            try:
+                mnc.wait("mailer")
+            finally:
+                mailer.terminate()
+            assert (mailer.stdout.read(), mailer.wait()) == ("welcome ada@example.com\n", 0)
 
 
 def test_the_javascript_kit_works_in_jest_vitest_and_node(project, client_packages):
