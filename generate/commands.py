@@ -20,6 +20,8 @@ _CODE = re.compile(
 """What a help text means literally: options, settings, JSON, wildcards and HTTP paths."""
 
 _COMMON = (
+    "Don't ask for confirmation.",
+    "Submit the request without waiting",
     "How long to wait for NATS.",
     "Only look in this one of the connector's streams.",
     "Print lines of JSON.",
