@@ -265,8 +265,8 @@ class Kind(Enum):
     STREAM_LOST = _Definition(
         "critical",
         "the stream was lost or recreated, with any events that consumers had not read",
-        "first start the workers and create the other consumers again, because they were lost with "
-        f"the stream; then {_REPAIR}",
+        "first start the workers and create the other consumers that the new stream lacks; "
+        f"then {_REPAIR}",
         _LOSSES,
         repair=Repair.SNAPSHOT | Repair.AUTOMATIC,
     )
