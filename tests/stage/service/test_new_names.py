@@ -205,6 +205,8 @@ async def test_a_rename_from_a_paused_new_name_is_reported_until_that_name_is_re
         {"mongo_pipeline": '[{"$set": {"fullDocument.password": null}}]'},
         {"nats_payload": "field:status"},
         {"mongo_watch_operations": ["delete"]},
+        {"match": "users*", "mongo_watch_operations": ["update", "rename"]},
+        {"nats_subject": "{stream}.{collection}.{operation}.{id}.private"},
     ],
 )
 @virtual_time
