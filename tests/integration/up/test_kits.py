@@ -1,5 +1,6 @@
 """The test kits as docs/testing.md shows them, from built packages in a project of their own."""
 
+import asyncio
 import json
 import os
 import re
@@ -9,6 +10,7 @@ import sys
 from pathlib import Path
 
 import mnc_client
+import nats
 import pytest
 from mnc_client.pytest_plugin import start_mnc
 from pymongo import MongoClient
@@ -197,6 +199,34 @@ def test_a_test_fails_without_the_applications_images_and_a_reset_recovers(proje
         assert len(events) == 1
         assert "email_1" in orders.index_information()
         assert "own" in ask_jetstream(mnc.nats_url, "STREAM.NAMES")["streams"]
+
+
+def test_a_reset_finishes_the_first_snapshots_and_rejects_a_running_worker(project):
+    """Otherwise tests would get some documents twice, or not wait for that worker."""
+    names = [f"c{it}" for it in range(12)]
+    settings = _SETTINGS.replace('["orders"]', json.dumps(names)) + 'mongo_snapshot = "initial"'
+    (config := project / "mnc.toml").write_text(settings)
+
+    async def reset_beside_a_worker():
+        async with await nats.connect(mnc.nats_url) as connection:
+            stop, js = asyncio.Event(), connection.jetstream()
+            worker = asyncio.create_task(mnc_client.work(js, "cs", "c0", "copy", id, stop=stop))
+            await mnc.wait("copy")
+            with pytest.raises(AssertionError, match="still run: copy"):
+                await mnc.reset()
+            stop.set()
+            await worker
+            await mnc.reset()
+
+    with start_mnc(config) as mnc, MongoClient(mnc.mongo_uri, w=1) as client:
+        for name in names:
+            client.shop[name].insert_one({})
+        asyncio.run(reset_beside_a_worker())
+        for name in names:
+            client.shop[name].insert_one({})
+        mnc.wait()
+        operations = [it.subject.split(".")[2:3] for it in read_messages(mnc.nats_url, "cs")]
+    assert (operations.count(["insert"]), operations.count(["read"])) == (len(names), 0)
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL], ids=["ctrl-c", "kill"])

@@ -241,10 +241,12 @@ async def _up(
             return
         await connector.wait_ready()
         output = Output(sys.stdout.fileno())
-        await output.write(f"{to_json(addresses.fields).decode()}\n")
-        if mode == "tests":
-            await answer_requests(connector, output)
-            nursery.cancel_scope.cancel()  # nobody is left to read what a drain would publish
+        line = f"{to_json(addresses.fields).decode()}\n"
+        if mode == "json":
+            await output.write(line)
+            return
+        await answer_requests(connector, output, first_line=line)
+        nursery.cancel_scope.cancel()  # nobody is left to read what a drain would publish
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(shut_down_on_signals, shutdown, nursery.cancel_scope)

@@ -17,7 +17,7 @@ from typing import Final
 import trio
 
 from mnc.commands.cli.async_output import Output
-from mnc.commands.embedded.reset import reset_servers
+from mnc.commands.embedded.reset import check_workers_stopped, reset_servers
 from mnc.commands.waiting import Wait
 from mnc.config import Settings
 from mnc.errors import MncError
@@ -26,6 +26,7 @@ from mnc.nats.connection.session import NatsSession
 from mnc.service import RunningService, run_service
 from mnc.support.json_text import from_json, to_json
 
+_READY_S: Final = 30.0
 _READY_INTERVAL_S: Final = 0.01
 
 
@@ -56,7 +57,7 @@ class Connector:
         self._stop.set()
         await self._stopped.wait()
 
-    async def wait_ready(self, *, timeout_s: float = 30.0) -> None:
+    async def wait_ready(self, *, timeout_s: float = _READY_S) -> None:
         """Return once every later change will be published. Raises NotReadyError."""
         deadline = trio.current_time() + timeout_s
         while reasons := self.running.readiness():
@@ -65,8 +66,8 @@ class Connector:
             await trio.sleep(_READY_INTERVAL_S)
 
 
-async def answer_requests(connector: Connector, output: Output) -> None:
-    """Answer the requests on standard input until it ends."""
+async def answer_requests(connector: Connector, output: Output, *, first_line: str) -> None:
+    """Write `first_line`, and answer the requests on standard input until it ends."""
     mongo = MongoConnection.of(connector.settings, app_name="mnc up")
 
     async def wait(workers: Collection[str] | None, timeout_s: float) -> None:
@@ -78,6 +79,11 @@ async def answer_requests(connector: Connector, output: Output) -> None:
             announce=connector.running.note_barrier,
             problems=connector.running.readiness,
         ).run(timeout_s=timeout_s)
+
+    async def finish_snapshots() -> None:
+        """Wait for the first snapshots, which would repeat the documents that a test inserts."""
+        if any(it.takes_snapshots for it in connector.settings.for_sections):
+            await wait((), _READY_S)
 
     async def answer(line: bytes) -> None:
         try:
@@ -92,10 +98,12 @@ async def answer_requests(connector: Connector, output: Output) -> None:
             }:
                 await wait(workers and [*map(str, workers)], max(s, 0))
             case {"do": "reset"}:
+                await check_workers_stopped(connector.session)
                 await connector.stop()
                 await reset_servers(connector.settings, connector.session)
                 await connector.start()
                 await connector.wait_ready()
+                await finish_snapshots()
             case _:
                 raise MncError("unknown request", remedy="use the test kit of this release of mnc")
 
@@ -108,6 +116,8 @@ async def answer_requests(connector: Connector, output: Output) -> None:
                 reply["error"] = str(error)
             await output.write(f"{to_json(reply).decode()}\n")
 
+    await finish_snapshots()
+    await output.write(first_line)
     sender, lines = trio.open_memory_channel[bytes](1000)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(answer_all)

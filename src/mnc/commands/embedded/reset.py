@@ -9,11 +9,36 @@ import trio
 from pymongo import MongoClient
 
 from mnc.config import Settings
+from mnc.errors import MncError
 from mnc.nats.config.stream_config import is_created_by_mnc
 from mnc.nats.connection.session import NatsSession
 from mnc.nats.connection.stream_api import StreamApi, list_streams
+from mnc.nats.read.durable_consumers import ConsumerLister
+from mnc.workers.layout import is_worker, worker_name
 
 _OWN_DATABASES: Final = {"admin", "config", "local"}
+
+_STOPPING_S: Final = 0.25
+"""How long NATS may still have the pull request of a worker that was just stopped."""
+
+
+class WorkerRunningError(MncError, kind="worker_running"):
+    """A reset would delete the consumers of a running worker."""
+
+
+async def check_workers_stopped(session: NatsSession) -> None:
+    """Raise WorkerRunningError if a worker waits for messages. Also raises NatsError.
+
+    Such a worker takes seconds to create its consumers again. Until then, a wait for all workers
+    wouldn't know of it, so a test that expects no call would pass whatever the handler does.
+    """
+    if await _running_workers(session):
+        await trio.sleep(_STOPPING_S)
+        if names := await _running_workers(session):
+            raise WorkerRunningError(
+                f"a reset deletes all consumers, but these workers still run: {', '.join(names)}",
+                remedy="start the workers in each test, and stop them at its end",
+            )
 
 
 async def reset_servers(settings: Settings, session: NatsSession) -> None:
@@ -22,11 +47,22 @@ async def reset_servers(settings: Settings, session: NatsSession) -> None:
     Raises NatsError and PyMongoError.
     """
     await trio.to_thread.run_sync(_delete_documents, settings)
-    while own := [
-        it for it in await list_streams(session, subject=">") if is_created_by_mnc(it.config)
-    ]:
+    while own := await _own_streams(session):
         for stream in own:
-            await StreamApi(session, stream=stream.config.name).ask("STREAM.DELETE")
+            await stream.ask("STREAM.DELETE")
+
+
+async def _own_streams(session: NatsSession) -> list[StreamApi]:
+    configs = (it.config for it in await list_streams(session, subject=">"))
+    return [StreamApi(session, stream=it.name) for it in configs if is_created_by_mnc(it)]
+
+
+async def _running_workers(session: NatsSession) -> list[str]:
+    names = set[str]()
+    for stream in await _own_streams(session):
+        consumers, _ = await ConsumerLister(stream).all()
+        names |= {worker_name(it) for it in consumers if is_worker(it) and it.has_receiver}
+    return sorted(names)
 
 
 def _delete_documents(settings: Settings) -> None:
