@@ -6,7 +6,6 @@ package mnc
 import (
 	"cmp"
 	"context"
-	"log/slog"
 	"math"
 	"strconv"
 	"strings"
@@ -89,8 +88,8 @@ var warnedMethods sync.Map
 // warnOfNoEffect returns nil, because a program may treat an error as fatal.
 func warnOfNoEffect(method string) error {
 	if _, hasWarned := warnedMethods.LoadOrStore(method, true); !hasWarned {
-		slog.Warn("mnc: " + method + "() has no effect on this message: to have a change retried, " +
-			"use a Worker and return an error from its handler")
+		warnf("%s() has no effect on this message: to have a change retried, "+
+			"use a Worker and return an error from its handler", method)
 	}
 	return nil
 }

@@ -94,14 +94,12 @@ const (
 	errSilence      = unavailable("JetStream doesn't answer")
 )
 
-// These are the server's error codes.
+// These are the server's error codes that the package jetstream lacks.
 const (
-	tooManyConsumers jetstream.ErrorCode = 10026
-	streamNotFound   jetstream.ErrorCode = 10059
-	noTier           jetstream.ErrorCode = 10120
-	windowTooLarge   jetstream.ErrorCode = 10121
-	tooManyReplicas  jetstream.ErrorCode = 10126
-	inactiveTooLong  jetstream.ErrorCode = 10153
+	noTier          jetstream.ErrorCode = 10120
+	windowTooLarge  jetstream.ErrorCode = 10121
+	tooManyReplicas jetstream.ErrorCode = 10126
+	inactiveTooLong jetstream.ErrorCode = 10153
 )
 
 func isNotFound(err error) bool {

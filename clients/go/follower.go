@@ -423,9 +423,7 @@ func (r *reader) findAnchorAmongDrops(ctx context.Context) (*message, error) {
 	}
 	p := r.audit.position
 	for _, drops := range r.filtersForDrops(true) {
-		found, err := r.api.find(ctx, drops, r.audit.state, jetstream.ConsumerConfig{
-			DeliverPolicy: jetstream.DeliverByStartSequencePolicy, OptStartSeq: uint64(p.anchor), HeadersOnly: true,
-		})
+		found, err := r.api.find(ctx, drops, r.audit.state, headersFrom(uint64(p.anchor)))
 		if err != nil && !errors.Is(err, ErrPermissionDenied) {
 			return nil, err
 		}

@@ -69,7 +69,7 @@ func (a *api) backOff(ctx context.Context, err error) error {
 	if answer, isAnswer := err.(*jetstream.APIError); isAnswer {
 		kind := classify(answer.Code, answer.ErrorCode)
 		canPass = kind == "transient" || (kind == "missing" && a.isStreamKnown)
-		if !canPass && answer.ErrorCode == streamNotFound {
+		if !canPass && answer.ErrorCode == jetstream.JSErrCodeStreamNotFound {
 			err = jetstream.ErrStreamNotFound
 		}
 	}

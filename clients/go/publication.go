@@ -8,9 +8,7 @@ import (
 	"context"
 	"encoding/json"
 	"errors"
-	"fmt"
 	"hash/crc32"
-	"log/slog"
 	"net/url"
 	"regexp"
 	"slices"
@@ -226,6 +224,6 @@ func (a *api) readLastEvent(ctx context.Context, subject string) (*publication, 
 }
 
 func warnOfUnpublished(stream, collection string) {
-	slog.Warn(fmt.Sprintf("mnc: the stream %s has no collection %s: check the name, and that "+
-		"MONGO_WATCH_COLLECTIONS has it; waiting for its first change", stream, collection))
+	warnf("the stream %s has no collection %s: check the name, and that "+
+		"MONGO_WATCH_COLLECTIONS has it; waiting for its first change", stream, collection)
 }

@@ -193,7 +193,7 @@ func (a *api) createConsumer(ctx context.Context, subject, host string, config j
 			config.InactiveThreshold = 0 // the stream's consumer_limits apply
 		case (answer.ErrorCode == noTier || answer.ErrorCode == tooManyReplicas) && len(replicas) > 0:
 			config.Replicas, replicas = replicas[0], replicas[1:]
-		case answer.ErrorCode == tooManyConsumers:
+		case answer.ErrorCode == jetstream.JSErrCodeMaximumConsumersLimit:
 			if attempt >= attemptsWithoutSlot {
 				a.releaseAll()
 			}
@@ -230,6 +230,10 @@ func (a *api) releaseAll() {
 	for len(a.consumers) > 0 {
 		a.release(a.consumers[0])
 	}
+}
+
+func headersFrom(seq uint64) jetstream.ConsumerConfig {
+	return jetstream.ConsumerConfig{DeliverPolicy: jetstream.DeliverByStartSequencePolicy, OptStartSeq: seq, HeadersOnly: true}
 }
 
 // find returns the first message that a consumer on the stream's leader delivers, or nil. MSG.GET

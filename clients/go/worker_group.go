@@ -701,10 +701,6 @@ func (g *group) subjectsChanged() error {
 		" misses changes until you run `mnc workers repartition` and start it again")
 }
 
-func headersFrom(seq uint64) jetstream.ConsumerConfig {
-	return jetstream.ConsumerConfig{DeliverPolicy: jetstream.DeliverByStartSequencePolicy, OptStartSeq: seq, HeadersOnly: true}
-}
-
 // sample returns the headers of the first events from seq on.
 func (a *api) sample(ctx context.Context, subject string, seq uint64) ([]*message, error) {
 	state, err := a.streamState(ctx, "")
