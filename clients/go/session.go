@@ -62,15 +62,12 @@ func (a *api) subject(verb string) string {
 }
 
 // exchange sends a request, and passes each reply to receive until that returns true or an error.
+// A body that is a string is sent as it is.
 func (a *api) exchange(ctx context.Context, verb string, body any, minTimeout time.Duration, receive func(*nats.Msg) (bool, error)) error {
-	return a.send(ctx, a.subject(verb), body, minTimeout, receive)
-}
-
-// send works like exchange, for any subject. A body that is a string is sent as it is.
-func (a *api) send(ctx context.Context, subject string, body any, minTimeout time.Duration, receive func(*nats.Msg) (bool, error)) error {
 	if err := ctx.Err(); err != nil {
 		return err
 	}
+	subject := a.subject(verb)
 	conn := a.js.Conn()
 	inbox := conn.NewInbox()
 	data, err := json.Marshal(body)
@@ -174,7 +171,7 @@ func (a *api) createConsumer(ctx context.Context, subject, host string, config j
 	replicas := []int{3, 5, 2, 4} // for an account without the tier R1
 	problem := "no consumer was placed on the stream's leader"
 	for attempt := 1; attempt <= createAttempts; attempt++ {
-		config.Name = newConsumerName()
+		config.Name = "mnc-" + rand.Text()[:22]
 		c := &consumer{api: a, config: config, maxBytes: minPullBytes}
 		placedOn, err := c.create(ctx)
 		answer, isAnswer := err.(*jetstream.APIError)
@@ -209,8 +206,6 @@ func (a *api) createConsumer(ctx context.Context, subject, host string, config j
 	}
 	return nil, unavailable(problem)
 }
-
-func newConsumerName() string { return "mnc-" + rand.Text()[:22] }
 
 // release makes the server delete a consumer within a second. Shortening the consumer's life needs
 // no permission beyond the one to create it.

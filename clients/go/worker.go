@@ -105,7 +105,13 @@ func (w Worker) run(ctx context.Context, handler batchHandler) error {
 	if err != nil {
 		return err
 	}
-	return runWorker(ctx, options)
+	options.State.enter(WorkerStarting, nil)
+	for g := newGroup(options); ; g = g.successor() {
+		r := runReplica(ctx, g)
+		if r.err != nil || ctx.Err() != nil || !r.isRejoining.Load() {
+			return r.err
+		}
+	}
 }
 
 // end logs an error, because `go worker.Run(…)` would discard it.

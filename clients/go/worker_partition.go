@@ -351,7 +351,10 @@ func (p *partition) confirm(reading *consumerReading) []int64 {
 	w, state := p.window, reading.consumerState
 	wasCollecting := w.mode == windowCollecting
 	disowned, recalled := w.confirm(reading, p.syncedAt)
-	p.warnOfDisowned(disowned)
+	if len(disowned) > 0 {
+		warnf("message %d of the worker %s may be handled twice: NATS was unreachable, or the process "+
+			"stalled for longer than the consumer's ack_wait", disowned[0].seq, p.options.Name)
+	}
 	if wasCollecting {
 		inherit(w, state.config.Metadata)
 	}
@@ -411,14 +414,6 @@ func (p *partition) read(ctx context.Context, s *sender) (_ *consumerReading, er
 			return &consumerReading{state, state.unacknowledged - held, askedAt, p.renewedAt}, nil
 		}
 	}
-}
-
-func (p *partition) warnOfDisowned(started []*entry) {
-	if len(started) == 0 {
-		return
-	}
-	warnf("message %d of the worker %s may be handled twice: NATS was unreachable, or the process "+
-		"stalled for longer than the consumer's ack_wait", started[0].seq, p.options.Name)
 }
 
 func (p *partition) acknowledge(ctx context.Context, s *sender) error {

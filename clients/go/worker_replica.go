@@ -45,16 +45,6 @@ type replica struct {
 	rateLimitLoggedUntil time.Time // the end of the last pause that was logged
 }
 
-func runWorker(ctx context.Context, options *workerOptions) error {
-	options.State.enter(WorkerStarting, nil)
-	for g := newGroup(options); ; g = g.successor() {
-		r := runReplica(ctx, g)
-		if r.err != nil || ctx.Err() != nil || !r.isRejoining.Load() {
-			return r.err
-		}
-	}
-}
-
 func runReplica(ctx context.Context, g *group) *replica {
 	options := g.options
 	r := &replica{
