@@ -155,7 +155,7 @@ export class Audit {
       if (this.#isAnchor(round.marker)) link = round.marker;
     }
     if (this.#isNew) this.#begin(first, link);
-    if (this.#isBroken(link, this.position.anchor ?? 0) && !this.#isSuperseded(first)) {
+    if (this.#isBroken(link) && !this.#isSuperseded(first)) {
       return this.#suspect(`message ${link.previous} was removed before it was read`);
     }
     const isEmpty = first.seq === this.position.seq + 1 || this.#bridges(link);
@@ -208,7 +208,7 @@ export class Audit {
     if (link.previous > end && covers(this.subject, link.events)) {
       // That event will arrive, or a later round finds it gone.
       if (suspectsLoss) return { kind: "wait" };
-    } else if (this.#isBroken(link, this.position.anchor ?? 0)) {
+    } else if (this.#isBroken(link)) {
       return this.#suspect(`message ${link.previous} was removed before it was read`);
     } else if (isShort && (this.#hasBacklogGap || !this.#isAnchor(link))) {
       return this.#suspect(SHORT);
@@ -288,7 +288,7 @@ export class Audit {
       const isEmpty =
         (index ? message.seq === this.position.seq + 1 : isFirstGapEmpty) ||
         (link.events === this.subject && link.previous === anchor);
-      if (index && this.#isBroken(link, anchor) && !this.#isSuperseded(message)) break;
+      if (index && this.#isBroken(link) && !this.#isSuperseded(message)) break;
       if ((index && !isEmpty && this.#hasPendingDropped(message)) || this.#isShort(message, isEmpty)) break;
       if (this.#backlog) {
         this.#hasBacklogGap ||= !isEmpty;
@@ -360,11 +360,10 @@ export class Audit {
    * Say whether a link refers to an event that should have been delivered, and wasn't.
    *
    * @param {Link} link
-   * @param {number} anchor
    */
-  #isBroken({ events, previous }, anchor) {
+  #isBroken({ events, previous }) {
     if (previous <= this.position.preexistingSeq || !covers(this.subject, events)) return false;
-    if (events === this.subject) return previous > anchor;
+    if (events === this.subject) return previous > (this.position.anchor ?? 0);
     // A marker may spell the filter differently than the events do, so try every collection.
     const received = Math.max(this.#lastEvents.get(events) ?? 0, this.#baseline);
     return previous > received && ![...this.#lastEvents.values()].includes(previous);

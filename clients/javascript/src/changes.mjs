@@ -57,8 +57,6 @@ export async function* followChanges(connection, stream, collection, options = {
 }
 
 /**
- * Turn the messages of a round into batches of changes.
- *
  * @param {{deliveries: Delivery[], position: Position}} round
  * @param {Reader} reader
  * @param {RequestOptions & {yieldUnreadable?: boolean}} options

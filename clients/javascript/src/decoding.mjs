@@ -230,7 +230,7 @@ function identityOf(message, { body, format }, operation, document) {
   const key = headers?.get("Mnc-Id") || keyOf(message, operation, typedId, idText);
   if (hasKnownId(key)) return { key, id: toId(key) };
   const plainId = isOpaque(message) ? undefined : document?._id;
-  const id = [typedId, plainId, idText].find(isDefined);
+  const id = [typedId, plainId, idText].find((it) => it !== undefined);
   // A handler may edit its document, and a compound id with it.
   return { key, id: id === document?._id ? structuredClone(id) : id };
 }
@@ -290,9 +290,6 @@ function keyOf(message, operation, typedId, idText) {
   if (token !== undefined && message.headers?.has("Mnc-Previous")) return token;
   return legacy.keyOf(message, token, typedId, idText);
 }
-
-/** @param {unknown} value */
-const isDefined = (value) => value !== undefined;
 
 /** @param {JsMsg} message */
 export function noDocument(message) {

@@ -1,7 +1,7 @@
 // What JetStream delivers: a message with its metadata, the state of its stream, and the link from
 // an event to the previous one.
 
-import { UnavailableError, warn } from "./errors.mjs";
+import { warn } from "./errors.mjs";
 
 /** @import { JsMsg, StreamInfo } from "@nats-io/jetstream" */
 /** @import { Position } from "./position.mjs" */
@@ -108,18 +108,6 @@ function warnOfNoEffect(method) {
     `${method}() has no effect on this message: to have a change retried, use work() and throw ` +
       "an error in its handler",
   );
-}
-
-/**
- * Throws unless `reply` is the consumer's delivery with this number.
- *
- * @param {Reply} reply
- * @param {number} number
- */
-export function toMessage(reply, number) {
-  const message = new Message(reply);
-  if (message.info.deliverySequence === number) return message;
-  throw new UnavailableError("messages from NATS were lost in transit and must be read again");
 }
 
 /**

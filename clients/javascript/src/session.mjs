@@ -5,7 +5,7 @@
 
 import { randomBytes } from "node:crypto";
 import { setTimeout as sleep } from "node:timers/promises";
-import { NS_PER_MS, StreamState, toMessage } from "./delivery.mjs";
+import { Message, NS_PER_MS, StreamState } from "./delivery.mjs";
 import {
   ApiError,
   INACTIVE_TOO_LONG,
@@ -20,7 +20,7 @@ import {
 import { Outage, isWorthRetrying } from "./outage.mjs";
 
 /** @import { ConsumerInfo, StreamInfo } from "@nats-io/jetstream" */
-/** @import { Message, Reply } from "./delivery.mjs" */
+/** @import { Reply } from "./delivery.mjs" */
 
 /** How long the server holds a pull open, unless the stream's `max_age` requires less. */
 export const PULL_WAIT_MS = 1_000;
@@ -271,7 +271,7 @@ export class Api {
     let problem = "no consumer was placed on the stream's leader";
     for (let attempt = 1; attempt <= CREATE_ATTEMPTS; attempt++) {
       try {
-        const consumer = await this.#create({ ...config, name: newConsumerName() });
+        const consumer = await this.#create({ ...config, name: `mnc-${uniqueName()}` });
         if (this.isGlancing || !host || !consumer.host || consumer.host === host) return consumer;
         this.release(consumer);
       } catch (error) {
@@ -497,7 +497,11 @@ export class Consumer {
         if (unsent + messages.length === batch) return true;
         throw new UnavailableError(status || "a pull was cut short");
       }
-      messages.push(toMessage(reply, ++this.#delivered));
+      const message = new Message(reply);
+      if (message.info.deliverySequence !== ++this.#delivered) {
+        throw new UnavailableError("messages from NATS were lost in transit and must be read again");
+      }
+      messages.push(message);
       deliveredBytes += sizeOf(reply);
       // No status follows if the messages have exactly `maxBytes`.
       return messages.length === batch || deliveredBytes === maxBytes;
@@ -556,4 +560,3 @@ const newInbox = (connection) => `${connection.options?.inboxPrefix ?? "_INBOX"}
 /** @param {any} reply With its size on the wire, which the type of a message doesn't declare. */
 const sizeOf = (reply) => reply.size?.() ?? NaN;
 const uniqueName = () => randomBytes(11).toString("hex");
-const newConsumerName = () => `mnc-${uniqueName()}`;

@@ -343,7 +343,12 @@ export class Partition {
     this.#wasInterrupted = false;
     const earlierMode = window.mode;
     const { disowned, recalled } = window.confirm(reading, this.#syncedAtMs);
-    this.#warnOfDisowned(disowned);
+    if (disowned.length) {
+      warn(
+        `message ${disowned[0].seq} of the worker ${this.#group.name} may be handled twice: NATS was ` +
+          "unreachable, or the process stalled for longer than the consumer's ack_wait",
+      );
+    }
     if (earlierMode === "collecting") inherit(window, state.metadata);
     if (earlierMode === "collecting" && window.mode === "complete") {
       inheritReport(this.#replica, this.#number, state);
@@ -352,15 +357,6 @@ export class Partition {
     attempts.dropSkipped(state);
     this.#standbys.observe(state);
     return recalled;
-  }
-
-  /** @param {Entry[]} started */
-  #warnOfDisowned(started) {
-    if (!started.length) return;
-    warn(
-      `message ${started[0].seq} of the worker ${this.#group.name} may be handled twice: NATS was ` +
-        "unreachable, or the process stalled for longer than the consumer's ack_wait",
-    );
   }
 
   // --- answering ---------------------------------------------------------------------------------

@@ -101,7 +101,7 @@ export class Replica {
     }
     const concurrency = options.concurrency > 1 ? options.concurrency : states.length;
     this.scheduler = new Scheduler(this.policy, concurrency, options.batchWaitMs, group.ackWaitMs);
-    const limitMs = Number(options.batchWaitMs) + Number(options.timeoutMs);
+    const limitMs = options.batchWaitMs + options.timeoutMs;
     this.report = new Report(group.ackWaitMs, limitMs);
     const progress = states.map((it) => new Progress(it, states, group.preexistingSeq));
     this.partitions = states.map((it, number) => new Partition(this, number, it, progress[number]));

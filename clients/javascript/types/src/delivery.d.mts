@@ -7,13 +7,6 @@
  */
 export function replyFor(model: Message, seq: number, consumerSeq: number): string;
 /**
- * Throws unless `reply` is the consumer's delivery with this number.
- *
- * @param {Reply} reply
- * @param {number} number
- */
-export function toMessage(reply: Reply, number: number): Message;
-/**
  * Return the JSON object in `data`, or undefined if `data` is anything else.
  *
  * @param {Uint8Array} data

@@ -6,7 +6,7 @@
  */
 export function statusListeners(connection: NatsConnection): Set<(status: object) => void>;
 /** @import { ConsumerInfo, StreamInfo } from "@nats-io/jetstream" */
-/** @import { Message, Reply } from "./delivery.mjs" */
+/** @import { Reply } from "./delivery.mjs" */
 /** How long the server holds a pull open, unless the stream's `max_age` requires less. */
 export const PULL_WAIT_MS: 1000;
 /**
@@ -217,4 +217,4 @@ export type Callback = (error: Error | null, reply: Reply) => void;
 import { Outage } from "./outage.mjs";
 import type { Reply } from "./delivery.mjs";
 import { StreamState } from "./delivery.mjs";
-import type { Message } from "./delivery.mjs";
+import { Message } from "./delivery.mjs";
