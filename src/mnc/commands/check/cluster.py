@@ -9,6 +9,8 @@ from mnc.nats.connection.session import NatsSession
 from mnc.nats.connection.subscriptions import Msg
 from mnc.problems import Kind
 
+INSTANCES = Check("settings", "instances")
+
 _LISTEN_S = 0.7
 """How long to listen, which is long enough to hear every running instance.
 
@@ -45,15 +47,12 @@ async def check_instances(session: NatsSession, *, cluster: str, stamp: Stamp) -
         with trio.move_on_after(_LISTEN_S):
             await all_heard.wait()
     if session.denials.include(f"{subjects}.hello", within_s=2 * _LISTEN_S):
-        return _instances.problem(
+        return INSTANCES.problem(
             f"NATS denies this user access to the subjects {subjects}.>, which mnc's instances "
             "use to communicate",
             "allow the user to publish and subscribe to these subjects",
         )
     return instance_finding(len(senders), size=stamp.size, has_group=bool(groups))
-
-
-_instances = Check("settings", "instances")
 
 
 def instance_finding(heard: int, *, size: int, has_group: bool) -> Finding:
@@ -64,8 +63,8 @@ def instance_finding(heard: int, *, size: int, has_group: bool) -> Finding:
     there = f"{heard} of {size} instances"
     wanted = size // 2 + 1 if has_group else size
     if heard >= wanted:
-        return _instances.ok(there)
-    return _instances.warning(
+        return INSTANCES.ok(there)
+    return INSTANCES.warning(
         there,
         f"start more instances: capture begins when {wanted} instances run; for a single "
         "instance, set RAFT_CLUSTER_SIZE=1",

@@ -75,9 +75,7 @@ async def check_filters(
     with examining(filters, lambda: f"the filters of {format_names([*left.values()])}"):
         await _add_misses(mongo, settings, left, reports)
     mistakes += reports.reasons(settings)
-    hints = [
-        *(miss.hint(keys) for miss, keys in reports.hints.items()),
-    ]
+    hints = [miss.hint(keys) for miss, keys in reports.hints.items()]
     kind = Kind.FILTER_INEFFECTIVE
     return [
         *(filters.warning(why.message, why.remedy, kind) for why in mistakes),

@@ -322,11 +322,9 @@ class _Checks:
         selections, client = self._settings.selections, self._connection.client
         suspicious = await self._ask(partial(list_suspicious_entries, client, selections))
         kinds = await self._ask(self._kinds)
+        keys = [self._settings.key_of(it) for it in self._watched]
         databases = tuple(selections.databases)
-        found = findings.collections(
-            self._keys(self._watched), kinds, databases=databases, suspicious=suspicious or ()
-        )
-        return [found]
+        return [findings.collections(keys, kinds, databases=databases, suspicious=suspicious or ())]
 
     async def _images(self) -> Iterable[Finding]:
         settings_of = self._settings.for_collection
@@ -353,9 +351,6 @@ class _Checks:
             found = collection_kinds(self._connection.client, database, names)
             kinds |= {Namespace(database, name): kind for name, kind in found.items()}
         return {self._settings.key_of(it): kind for it, kind in kinds.items()}
-
-    def _keys(self, namespaces: Iterable[Namespace]) -> Sequence[str]:
-        return [self._settings.key_of(it) for it in namespaces]
 
 
 def _cluster_time(timestamp: Timestamp | None) -> ClusterTime | None:

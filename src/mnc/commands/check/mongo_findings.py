@@ -59,17 +59,16 @@ class Oplog:
 
 def version(number: Sequence[int] | None) -> Finding:
     """Warn about a server that is older than the tested versions."""
+    check = Check("MongoDB", "version")
     if number is None:
-        return Check("MongoDB", "version").unknown(
-            "this user lacks the privilege to read the version"
-        )
+        return check.unknown("this user lacks the privilege to read the version")
     found = format_version(tuple(number))
     if tuple(number) < _TESTED_VERSION:
-        return Check("MongoDB", "version").warning(
+        return check.warning(
             f"{found} is older than the versions that mnc is tested with",
             f"run MongoDB {format_version(_TESTED_VERSION)} or newer",
         )
-    return Check("MongoDB", "version").ok(found)
+    return check.ok(found)
 
 
 def is_documentdb(hello: Mapping[str, Any]) -> bool:
@@ -224,13 +223,6 @@ def checkpoints(
 def connector_conflict(conflict: Reason) -> Finding:
     """Report that two connectors affect each other through their checkpoint collection."""
     return Check("MongoDB", "resume tokens").problem(
-        conflict.message, conflict.remedy, Kind.CHECKPOINTS_SHARED
-    )
-
-
-def possible_conflict(conflict: Reason) -> Finding:
-    """Warn of a conflict that doesn't apply if the settings are those of a rolling restart."""
-    return Check("MongoDB", "resume tokens").warning(
         conflict.message, conflict.remedy, Kind.CHECKPOINTS_SHARED
     )
 

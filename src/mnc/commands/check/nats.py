@@ -115,7 +115,7 @@ async def check_nats(
             else "start the server, or correct NATS_SERVER_URL"
         )
         error = NatsUnavailableError(f"NATS can't be reached: {reason}", remedy=remedy)
-        return [findings.problem("reachable", error, Kind.NATS_UNREACHABLE)], None
+        return [Check("NATS", "reachable").failed(error, Kind.NATS_UNREACHABLE)], None
     by_stream = {name: list[Namespace]() for name in settings.streams}
     for namespace in watched:
         by_stream[settings.stream_of(namespace)].append(namespace)
@@ -260,7 +260,7 @@ class _StreamChecks:
         if isinstance(survey.plan, NatsError):
             error = survey.plan
             kind = Kind.STREAM_UNAVAILABLE if error.is_transient else None
-            self.findings.append(findings.problem("JetStream", error, kind))
+            self.findings.append(Check("NATS", "JetStream").failed(error, kind))
             return
         info, plan = survey.info, survey.plan
         self.markers = {} if info is None else await self._read_markers()
@@ -420,7 +420,7 @@ class _StreamChecks:
         rejection = await self._probe_storage() if takes_batches else None
         has_full_disk = rejection is not None and rejection.code == BATCH_INCOMPLETE
         if rejection is not None and rejection.code in STORAGE_FULL:
-            found.append(findings.problem("server storage", rejection))
+            found.append(Check("NATS", "server storage").failed(rejection))
         found += self._contents(as_expected, has_full_disk=has_full_disk)
         found += await self._retention(info, expected, survey.others, quota)
         found += await self._exposed_consumers(as_expected)
@@ -480,7 +480,8 @@ class _StreamChecks:
             return
         optional = []
         if self.keeps_payloads:  # if the account requires max_bytes, the bucket uses the stream's
-            size = max_bytes or (expected.max_bytes if self._requires_size() else None)
+            requires_size = any(it.get("max_bytes_required") for it in self._account_limits())
+            size = max_bytes or (expected.max_bytes if requires_size else None)
             if stream_config.is_created_by_mnc(expected):
                 optional.append(NewStream(self._payload_stream, replicas, size, shares=True))
             else:  # a declared stream gives up no room, so the bucket needs its first share
@@ -495,9 +496,12 @@ class _StreamChecks:
         self.needed_streams += (new for new in buckets if new.name not in present)
         self.optional_streams += (new for new in optional if new.name not in present)
 
-    def _requires_size(self) -> bool:
-        limits = () if self.account is None else _all_limits(self.account)
-        return any(tier.get("max_bytes_required") for tier in limits)
+    def _account_limits(self) -> Sequence[Answer]:
+        """Return the account's limits, including those of its tiers (R1, R3 and so on)."""
+        if self.account is None:
+            return ()
+        tiers = self.account.get("tiers") or {}
+        return [self.account["limits"], *(tier["limits"] for tier in tiers.values())]
 
     def _kv_buckets(self) -> Iterator[WantedBucket]:
         return filter(
@@ -507,7 +511,7 @@ class _StreamChecks:
     def _contents(self, found: StreamInfo, *, has_full_disk: bool) -> Iterator[Finding]:
         """Check the stream's storage, limits and duplicate window."""
         config, consumers = found.config, found.state.consumer_count
-        of_account = () if self.account is None else _all_limits(self.account)
+        of_account = self._account_limits()
         limits = [config.max_consumers, *(tier.get("max_consumers", 0) for tier in of_account)]
         allowed = [limit for limit in limits if limit > 0]
         yield findings.storage(config, has_full_disk=has_full_disk)
@@ -657,7 +661,7 @@ class _StreamChecks:
             if refusal is not None:
                 refusals[refusal.message] = refusal
         return [
-            findings.problem("buckets", refusal, Kind.BUCKET_OUT_OF_SYNC)
+            Check("NATS", "buckets").failed(refusal, Kind.BUCKET_OUT_OF_SYNC)
             for refusal in refusals.values()
         ]
 
@@ -799,11 +803,6 @@ def copies_of(stream: str, configs: Iterable[StreamConfig]) -> Mapping[str, bool
             collects &= not config.allow_rollup_hdrs
             copies[config.name] = copies.get(config.name, False) or collects
     return copies
-
-
-def _all_limits(info: Answer) -> Sequence[Answer]:
-    """Return an account's limits, including those of its tiers (R1, R3 and so on)."""
-    return [info["limits"], *(tier["limits"] for tier in (info.get("tiers") or {}).values())]
 
 
 async def _server(client: PatchedClient) -> list[Finding]:

@@ -41,11 +41,6 @@ _NS = 1_000_000_000
 _WORK_QUEUE = "; messages are removed once a consumer acknowledges them (retention workqueue)"
 
 
-def problem(check: str, error: NatsError, kind: Kind | None = None) -> Finding:
-    """Return an error as a finding."""
-    return Check("NATS", check).failed(error, kind)
-
-
 def version(number: tuple[int, ...]) -> Finding:
     """Report the version of the connected server, and recommend an upgrade if it is old."""
     better = f"; {format_version(RECOMMENDED_NATS)} or newer is recommended"

@@ -9,7 +9,6 @@ from collections.abc import Sequence
 from datetime import UTC, datetime
 
 from mnc.commands.check.finding import Check, Finding
-from mnc.commands.check.mongo_findings import possible_conflict
 from mnc.config import Settings
 from mnc.config.digests import differing, setting_digests
 from mnc.errors import Reason, StreamMissingError
@@ -83,4 +82,6 @@ async def conflict_findings(
         )
         is_outsider = stream == settings.nats_stream_name  # only an instance's disk can disprove it
         reasons += user.reasons_to_stop(stored, since=since, is_outsider=is_outsider)
-    return [possible_conflict(reason) for reason in dict.fromkeys(reasons)]
+    # Only a warning, because it doesn't apply if the settings are those of a rolling restart.
+    check, kind = Check("MongoDB", "resume tokens"), Kind.CHECKPOINTS_SHARED
+    return [check.warning(why.message, why.remedy, kind) for why in dict.fromkeys(reasons)]

@@ -10,7 +10,7 @@ import trio
 from pymongo.errors import PyMongoError
 
 from mnc.cluster.messages import Stamp, scope
-from mnc.commands.check.cluster import check_instances
+from mnc.commands.check.cluster import INSTANCES, check_instances
 from mnc.commands.check.deadline import Omissions
 from mnc.commands.check.filters import check_filters
 from mnc.commands.check.finding import Area, Check, Finding
@@ -34,8 +34,6 @@ from mnc.workers.cut_off import StreamRecord, read_records
 
 _PROBES_S = 10.0
 """The least time for finding where the oplog begins, which follows the other checks."""
-
-_INSTANCES = Check("settings", "instances")
 
 
 async def check_servers(settings: Settings, timeout_s: float) -> list[Finding]:
@@ -90,7 +88,9 @@ async def check_servers(settings: Settings, timeout_s: float) -> list[Finding]:
             asking.start_soon(ask_nats)
             asking.start_soon(try_filters)
         if positions.stored is not None and markers is not None:
-            found["connectors"] = await _conflicts(mongo, session, settings, omissions, timeout_s)
+            check, until = Check("MongoDB", "resume tokens"), trio.current_time() + timeout_s
+            with omissions.examining(check, "whether another connector is running", until=until):
+                found["connectors"] = await conflict_findings(mongo, session, settings)
         nursery.cancel_scope.cancel()
     if positions.now is not None and positions.stored is not None:
         deadline = trio.current_time() + max(timeout_s, _PROBES_S)
@@ -123,20 +123,6 @@ async def _recorded(
     return found
 
 
-async def _conflicts(
-    mongo: MongoConnection,
-    session: NatsSession,
-    settings: Settings,
-    omissions: Omissions,
-    timeout_s: float,
-) -> Sequence[Finding]:
-    check, until = Check("MongoDB", "resume tokens"), trio.current_time() + timeout_s
-    found = list[Finding]()
-    with omissions.examining(check, "whether another connector is running", until=until):
-        found += await conflict_findings(mongo, session, settings)
-    return found
-
-
 async def _instance_count(
     session: NatsSession, settings: Settings, omissions: Omissions, *, until: float
 ) -> Sequence[Finding]:
@@ -144,7 +130,7 @@ async def _instance_count(
     with trio.move_on_at(until) as connecting:
         await session.wait_connected()
     if connecting.cancelled_caught:
-        omissions.add(_INSTANCES, "how many instances run")
+        omissions.add(INSTANCES, "how many instances run")
         return ()
     names = scope(database=settings.mongo_database, stream=settings.nats_stream_name)
     stamp = Stamp(size=settings.raft_cluster_size, scope=names)
@@ -184,7 +170,7 @@ def _with_omissions(found: Sequence[Finding], omitted: Iterable[Finding]) -> lis
     kept = [
         it
         for it in dict.fromkeys(omitted)
-        if ("NATS" if it.check == _INSTANCES.name else it.area) not in unreached
+        if ("NATS" if it.check == INSTANCES.name else it.area) not in unreached
     ]
     return sorted([*found, *kept], key=lambda it: get_args(Area).index(it.area))
 
