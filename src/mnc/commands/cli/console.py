@@ -1,5 +1,6 @@
 """Prints styled text and tables on a terminal with rich, with control characters escaped."""
 
+import sys
 from collections.abc import Iterable, Sequence
 
 from rich.console import Console, ConsoleOptions, RenderableType
@@ -7,6 +8,7 @@ from rich.segment import Segment
 from rich.table import Table
 from rich.text import Text
 
+from mnc.commands.cli.output import print_row
 from mnc.support.quoting import printable, printable_lines
 
 
@@ -35,3 +37,12 @@ def text_table(header: Sequence[str], rows: Iterable[Sequence[str | Text]]) -> T
         # As Text, because rich would interpret markup in a string.
         table.add_row(*(it if isinstance(it, Text) else Text(printable(it)) for it in row))
     return table
+
+
+def print_table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> None:
+    """Print a table on a terminal, or to a pipe, the rows alone with tabs between their cells."""
+    if sys.stdout.isatty():
+        EscapingConsole().print(text_table(header, rows))
+    else:
+        for row in rows:
+            print_row(row)

@@ -1,6 +1,5 @@
 """`mnc dead-letters`: lists, discards and retries the events that could not be published."""
 
-import sys
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
@@ -17,10 +16,10 @@ from mnc.commands.cli.command_settings import (
     stream_settings,
     why_not_in_stream,
 )
-from mnc.commands.cli.console import EscapingConsole, text_table
+from mnc.commands.cli.console import print_table
 from mnc.commands.cli.nats_connection import connected_stream
 from mnc.commands.cli.options import collection_option, timeout_option
-from mnc.commands.cli.output import print_json, print_line, print_row, tell
+from mnc.commands.cli.output import print_json, print_line, tell
 from mnc.commands.cli.requests import Request, carry_out
 from mnc.commands.dead_letters.discard import discard_letters
 from mnc.commands.dead_letters.letter import id_of, shown_key
@@ -155,15 +154,11 @@ async def _list(
         async for batch in batches(api, location):
             messages = own_letters(batch, location)
             count += len(messages)
-            if messages and sys.stdout.isatty() and not as_json:
-                rows = (_cells(message, read, home) for message in messages)
-                EscapingConsole().print(text_table(_COLUMNS, rows))
-                continue
-            for message in messages:
-                if as_json:
+            if as_json:
+                for message in messages:
                     print_json(_as_json(message, read, home))
-                else:
-                    print_row(_cells(message, read, home))
+            elif messages:
+                print_table(_COLUMNS, (_cells(message, read, home) for message in messages))
     if not count:
         _tell_none_found(collection)
 

@@ -2,7 +2,6 @@
 
 import math
 import signal
-import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -14,9 +13,9 @@ import trio
 
 from mnc.commands.cli.command_settings import command_settings, nats_settings
 from mnc.commands.cli.confirmation import confirm, yes_option
-from mnc.commands.cli.console import EscapingConsole, text_table
+from mnc.commands.cli.console import print_table
 from mnc.commands.cli.options import as_duration, as_time, timeout_option
-from mnc.commands.cli.output import print_json, print_line, print_row, tell
+from mnc.commands.cli.output import print_json, print_line, tell
 from mnc.commands.cli.status_lines import WORKER_HEADER, worker_cells
 from mnc.commands.cli.worker_lookup import WorkerLookup, oldest_change
 from mnc.commands.cli.worker_partitions import order_key, print_partitions, read_partitions
@@ -95,7 +94,7 @@ def workers(context: click.Context, stream: str | None, timeout_s: float, as_jso
         for name, status in found:
             print_json(to_json({"stream": name, **status}))
     else:
-        _print_table(WORKER_HEADER, [worker_cells(*it) for it in found])
+        print_table(WORKER_HEADER, [worker_cells(*it) for it in found])
         for worker in listed:
             if worker.diagnosis:
                 tell(f"{worker.name}: {worker.diagnosis}")
@@ -150,7 +149,7 @@ def show(lookup: WorkerLookup, name: str, as_json: bool) -> None:
         "time limit": format_duration(report.limit_s) if report.limit_s else None,
         "replicas": replicas and f"about {replicas}",
     }
-    _print_table(("", ""), rows + [(key, str(it)) for key, it in facts.items() if it is not None])
+    print_table(("", ""), rows + [(key, str(it)) for key, it in facts.items() if it is not None])
     print_partitions(partitions)
 
 
@@ -486,14 +485,6 @@ def _ask(effect: str, question: str, is_confirmed: bool) -> None:
     tell(effect)
     if not is_confirmed:
         confirm(question, otherwise="nothing was changed")
-
-
-def _print_table(header: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
-    if sys.stdout.isatty():
-        EscapingConsole().print(text_table(header, rows))
-    else:
-        for row in rows:
-            print_row(row)
 
 
 def _count(number: int, noun: str) -> str:
