@@ -49,12 +49,11 @@ def config(*, as_json: bool, schema: bool, events: str | None) -> None:
     if schema:
         print_json(json.dumps(toml_schema(), indent=2))
         return
+    settings = load_safe_settings(os.environ)
     if events is not None:
-        settings = load_safe_settings(os.environ)
         (namespace,) = watched(settings, [events])
         print_json(json.dumps(event_schema(settings.for_collection(namespace)), indent=2))
         return
-    settings = load_safe_settings(os.environ)
     in_force = settings_in_force(os.environ, settings)
     for warning in find_setting_warnings(os.environ, settings):
         tell(f"{warning.problem}; {warning.remedy}")

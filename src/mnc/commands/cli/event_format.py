@@ -78,11 +78,12 @@ def event_table(events: Iterable[ShownEvent], *, today: datetime) -> Table:
     table.add_column(width=len("10,000 ms"), no_wrap=True, justify="right")
     for event in events:
         time = datetime.fromtimestamp(event.stored_at_s, today.tzinfo)
+        is_today = time.date() == today.date()
         # The operation shares its cell with the id, so that `snapshotBegin` isn't cut off.
         operation = event.operation.ljust(len("replace")), OPERATION_STYLES.get(event.operation, "")
         # As Text, because rich would interpret markup in a string.
         table.add_row(
-            _time_of_day(time) if time.date() == today.date() else f"{time:%Y-%m-%d}",
+            time.time().isoformat("milliseconds") if is_today else f"{time:%Y-%m-%d}",
             Text(event.collection),
             Text.assemble(operation, "  ", format_id(event)),
             format_lag(event.lag_s),
@@ -96,7 +97,3 @@ def history_lines(events: Iterable[ShownEvent], *, today: datetime) -> Iterator[
         yield event_table([event], today=today)
         details = Text(f"seq {event.stream_seq}", "dim")
         yield Padding(Text.assemble(details, "  ", ", ".join(event.changed_paths)), (0, 0, 0, 14))
-
-
-def _time_of_day(time: datetime) -> str:
-    return time.time().isoformat("milliseconds")

@@ -12,7 +12,6 @@ from mnc.commands.cli.output import print_line, print_row
 from mnc.commands.migration.decision import Decision
 from mnc.commands.migration.differences import differences
 from mnc.commands.migration.takeover import migrate_positions
-from mnc.config import Settings
 from mnc.errors import (
     ConfigError,
 )
@@ -80,7 +79,23 @@ def migrate(
             remedy="run the command for each stream without MNC_CONFIG, with NATS_STREAM_NAME set "
             "to the stream and MONGO_WATCH_COLLECTIONS to its collections",
         )
-    plan = trio.run(_migrate, settings, place, earlier_streams, timeout_s, is_applied)
+
+    async def connect_and_migrate() -> Mapping[str, Decision]:
+        mongo = MongoConnection.of(settings, app_name="mnc migrate")
+        async with connected_stream(settings, "mnc migrate", timeout_s) as api:
+            plan = await migrate_positions(
+                settings,
+                mongo,
+                api,
+                place=place,
+                earlier_streams=earlier_streams,
+                timeout_s=timeout_s,
+                is_applied=is_applied,
+            )
+        await mongo.close()
+        return plan
+
+    plan = trio.run(connect_and_migrate)
     for collection, decision in plan.items():
         cells = decision.word, collection, decision.found, decision.remedy
         print_row(filter(None, cells))
@@ -94,25 +109,3 @@ def migrate(
     else:
         print_line("Nothing was changed. Add --apply to store the positions.", err=True)
     return 0
-
-
-async def _migrate(
-    settings: Settings,
-    place: str | None,
-    earlier_streams: str | None,
-    timeout_s: float,
-    is_applied: bool,
-) -> Mapping[str, Decision]:
-    mongo = MongoConnection.of(settings, app_name="mnc migrate")
-    async with connected_stream(settings, "mnc migrate", timeout_s) as api:
-        plan = await migrate_positions(
-            settings,
-            mongo,
-            api,
-            place=place,
-            earlier_streams=earlier_streams,
-            timeout_s=timeout_s,
-            is_applied=is_applied,
-        )
-    await mongo.close()
-    return plan

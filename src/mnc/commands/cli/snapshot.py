@@ -154,10 +154,8 @@ def _confirm_outboxes(
 
 async def _warn_about_memory(settings: Settings, namespaces: Sequence[Namespace]) -> None:
     """Warn if nats-server would need gigabytes for the subjects of all documents."""
-    memory, mongo = (
-        SubjectMemory(settings, namespaces),
-        MongoConnection.of(settings, app_name="mnc"),
-    )
+    memory = SubjectMemory(settings, namespaces)
+    mongo = MongoConnection.of(settings, app_name="mnc")
     with trio.move_on_after(_COUNT_S):
         await memory.count(mongo)
     await mongo.close()

@@ -41,7 +41,7 @@ def sections(status: Status, reasons: Sequence[str]) -> Iterator[Section]:
     """Yield the sections on the instance, its cluster (if any), the collections and the streams."""
     home, own = status["database"], status["collections"]
     others, cluster = status.get("other_collections", []), status.get("cluster")
-    instance = list(_instance(status, [*own, *others], [without_home(it, home) for it in reasons]))
+    instance = list(_instance(status, [without_home(it, home) for it in reasons]))
     yield Section("instance", ("", ""), instance)
     if cluster is not None:
         troubles = [
@@ -191,12 +191,10 @@ def plain_status(shown: Iterable[Section]) -> Iterator[str]:
             yield "\t".join(printable(cell) for cell in (section.title, *row))
 
 
-def _instance(
-    status: Status, collections: Sequence[CollectionStatus], reasons: Sequence[str]
-) -> Iterator[tuple[str, str]]:
+def _instance(status: Status, reasons: Sequence[str]) -> Iterator[tuple[str, str]]:
     yield "ready", "ready" if status["ready"] else "not ready"
     yield from (("reason", reason) for reason in reasons)
-    yield from (("warning", warning) for warning in warnings(status, collections))
+    yield from (("warning", warning) for warning in warnings(status))
     yield from instance_facts(status)
 
 
@@ -213,10 +211,10 @@ def instance_facts(status: Status) -> Iterator[tuple[str, str]]:
         yield "longest stall", f"{loop['longest_s'] * 1000:,.0f} ms, in {loop['during']}"
 
 
-def warnings(status: Status, collections: Sequence[CollectionStatus]) -> Iterator[str]:
+def warnings(status: Status) -> Iterator[str]:
     """Yield the problems that don't stop publishing, without duplicates."""
     yield from status["warnings"]
-    collections = [*collections, *status.get("released_collections", ())]
+    collections = all_collections(status)
     if count := sum(each.get("dead_letters") or 0 for each in collections):
         yield f"{count:,} dead letter{'s' * (count != 1)}; run `mnc dead-letters` to see why"
     for error in sorted({each.get("checkpoint_error", "") for each in collections} - {""}):
@@ -289,12 +287,6 @@ def collection_cells(status: CollectionStatus, home: str) -> Sequence[str]:
     )
 
 
-def _time_until_full(seconds: int | None) -> str:
-    if seconds is None:
-        return "-"
-    return format_duration(seconds) if seconds else "full"
-
-
 def _stream(usage: StreamStatus) -> Sequence[str]:
     age_s, full_in_s = usage["oldest_event_age_s"], usage["full_in_s"]
     return (
@@ -302,6 +294,6 @@ def _stream(usage: StreamStatus) -> Sequence[str]:
         format_bytes(usage["bytes"]),
         format_bytes(usage["payload_bytes"]),
         "-" if age_s is None else format_duration(age_s),
-        _time_until_full(full_in_s),
+        "full" if full_in_s == 0 else time_left_cell(full_in_s),
         str(usage["replicas"]),
     )

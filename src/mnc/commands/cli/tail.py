@@ -96,8 +96,9 @@ def tail(
     subjects = settings.subjects_of(stream)
     filters: Sequence[str] = all_events(stream)
     # Only old events can have the subjects of an earlier NATS_SUBJECT.
-    find = partial(_find, settings, subjects, collection, document_id, waits=until_now)
-    found = () if start is None else trio.run(find)
+    find = partial(_find, settings, subjects, collection, waits=until_now)
+    is_filtered = collection is not None or document_id is not None
+    found = trio.run(find) if is_filtered and start is not None else ()
     changed = [location for location in found if location.subject_has_changed]
     dead_letters: Sequence[str] = ()
     of_document: Sequence[str] = ()
@@ -177,12 +178,7 @@ async def _notice(sentence: str) -> None:
 
 
 async def _find(
-    settings: Settings,
-    subjects: StreamSubjects,
-    collection: str | None,
-    document_id: str | None,
-    *,
-    waits: bool,
+    settings: Settings, subjects: StreamSubjects, collection: str | None, *, waits: bool
 ) -> Sequence[EventLocation]:
     """Locate the events of `collection`, or else of all collections whose subject has changed.
 
@@ -190,9 +186,7 @@ async def _find(
     The result is empty if NATS can't tell. With `waits`, an outage of NATS is waited out, so that a
     complete history is printed or none.
     """
-    found: Sequence[EventLocation] | None = (
-        () if collection is None and document_id is None else None
-    )
+    found: Sequence[EventLocation] | None = None
     has_told = False
     while found is None:
         try:
