@@ -22,4 +22,3 @@ from mnc.config.query import NO_QUERY
 from mnc.config.retention import Retention
 from mnc.config.selection import Selection, Selections, SuspiciousEntry, suspicious_entries
 from mnc.config.settings import AssignmentPolicy, LogFormat, LogLevel, Settings
-from mnc.model import LostHistory

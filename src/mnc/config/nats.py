@@ -121,16 +121,9 @@ class NatsSecurity(BaseModel):
         if read is None:
             return servers
         try:
-            current = nats_servers(read())
-            _, login = split_nats_login(current)
+            return checked_servers(read(), login=self.nats_login)
         except ValueError as error:
             problem = str(error)
-        else:
-            if not (login and self.nats_login):
-                return current
-            problem = (
-                f"the URL contains credentials, and {self.nats_login} is set too; keep one of them"
-            )
         raise ConfigError("NATS_SERVER_URL", f"the new value in its file is invalid: {problem}")
 
     @field_validator(*_LOGINS)
@@ -165,6 +158,15 @@ class NatsSecurity(BaseModel):
         if value is not None:
             check_user_seed(value.get_secret_value())
         return value
+
+
+def checked_servers(urls: str, *, login: str | None) -> Sequence[str]:
+    """Parse NATS_SERVER_URL, given the result of `login_setting`. Raises ValueError."""
+    servers = nats_servers(urls)
+    _, credentials = split_nats_login(servers)
+    if credentials and login:
+        raise ValueError(f"the URL contains credentials, and {login} is set too; keep one of them")
+    return servers
 
 
 def login_setting(values: Mapping[str, object]) -> str | None:

@@ -17,14 +17,14 @@ from tests.fakes.virtual_time import run_in_virtual_time, virtual_time
 from tests.support.soak import seeds
 from trio_util import AsyncValue, run_and_cancelling
 
-from mnc.config import LostHistory, Selection, Selections
+from mnc.config import Selection, Selections
 from mnc.errors import (
     CheckpointUnavailableError,
     Reason,
     SourceRefusedError,
     SourceUnavailableError,
 )
-from mnc.model import DISCOVERY_NAME, ClusterTime, Namespace, ResumeToken
+from mnc.model import DISCOVERY_NAME, ClusterTime, LostHistory, Namespace, ResumeToken
 from mnc.position.model import LaneProgress, Marker, Position
 from mnc.service.discovery import Discovery
 from mnc.service.reader_stalls import ReaderStallWatch
