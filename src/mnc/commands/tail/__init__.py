@@ -1,1 +1,1 @@
-"""Reads events back from the stream, for `mnc tail`, other commands and the web UI."""
+"""Reads events back from the stream, for `mnc tail` and other commands."""
