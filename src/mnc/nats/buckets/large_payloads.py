@@ -60,7 +60,7 @@ from mnc.nats.connection.hub_limit import hub_limit_of
 from mnc.nats.connection.session import NatsSession
 from mnc.nats.connection.stream_api import ANSWER_TIMEOUT_S, StreamApi, StreamMessage
 from mnc.nats.read.lookup import MessageLookup
-from mnc.nats.read.oldest_event import first_stored_at_s
+from mnc.nats.read.oldest_event import first_unmarked
 from mnc.nats.setup.shared_storage import SharedStorage
 from mnc.support.json_text import to_json
 from mnc.support.quoting import shell_word
@@ -395,11 +395,11 @@ class JetStreamPayloadStore:
         subjects of events, because a subject_transform may have changed them.
         """
         try:
-            stored_at_s = await first_stored_at_s(self._in_stream, ">")
+            oldest = await first_unmarked(self._in_stream, ">", 1)
         except NatsRefusedError:  # an earlier time only makes the sweep remove less
             state = StreamInfo.of(await self._of_stream.query("STREAM.INFO")).state
-            stored_at_s = state.first_stored_at_s
-        return default if stored_at_s is None else min(default, stored_at_s)
+            return min(default, state.first_stored_at_s)
+        return default if oldest is None else min(default, oldest.stored_at_s)
 
     async def _sweep_chunks(self, state: StreamState, *, before_s: float) -> int:
         """Remove the chunks that belong to no object, which an interrupted upload leaves behind.

@@ -146,7 +146,7 @@ class RetiredMarkers:
 
     async def note_retirement(self, marker: Marker) -> None:
         """Store `marker` as its database's retirement marker if newer. Call before `expire`."""
-        subject = self._retirement_subject(marker.database or "")
+        subject = _retirement_subject(self._api.stream, marker.database or "")
         while True:
             last = await self._read(subject)
             if last is not None and last.marker.position.token >= marker.position.token:
@@ -166,7 +166,7 @@ class RetiredMarkers:
         """Renew the retirement markers of the discoveries for `databases`, if they are due."""
         if self._guard.is_resting():
             return
-        subjects = map(self._retirement_subject, databases)
+        subjects = (_retirement_subject(self._api.stream, it) for it in databases)
         self._placed = {it: await self._renew_if_due(it, self._placed.get(it)) for it in subjects}
         self._guard.end_turn(is_last=True)
 
@@ -204,9 +204,6 @@ class RetiredMarkers:
     async def _read(self, subject: str) -> StoredMarker | None:
         (message,) = await self._api.last_messages([subject])
         return None if message is None else StoredMarker.decode(message)
-
-    def _retirement_subject(self, database: str) -> str:
-        return _retirement_subject(self._api.stream, database)
 
     async def expire(self, collection: str, *, before: ResumeToken) -> bool:
         """Let a collection's marker expire if its position is `before` the retirement.
