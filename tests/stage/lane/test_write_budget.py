@@ -55,7 +55,7 @@ async def test_checkpoint_writes_are_throttled_only_if_markers_suffice_for_recov
     if not has_markers:
         await world.nats.driver().ensure()
         world.stream.configure(discard="old", max_msgs=10**6)
-    settings.form = lambda _: bucket  # type: ignore[method-assign] # the digest of a bucket
+    settings.bucket_digest = lambda _: bucket  # type: ignore[method-assign]
     async with Process(world, *names, settings=settings):
         await trio.sleep(3)
         before = len(world.checkpoints.history())
