@@ -20,7 +20,8 @@ from mnc.errors import Reason
 from mnc.model import ALL_DATABASES, Namespace
 from mnc.mongo.connection.failures import ExplainedError
 from mnc.mongo.decode.decoding import Events, decode
-from mnc.mongo.decode.incremental_decoder import Span, as_document, elements
+from mnc.mongo.decode.incremental_decoder import as_document
+from mnc.mongo.decode.raw_documents import elements_by_name
 
 SELECTED_DATABASE: Final = "mncDatabase"
 """A field with `ns.db` as the pipeline saw it, for a change stream that selects by globs."""
@@ -69,10 +70,7 @@ class EventNames:
         return any(self._has(it["db"], it.get("coll")) for it in places)
 
     def _corrected(self, raw: bytes) -> bytes:
-        fields = {
-            raw[element + 1 : value - 1]: raw[element:end]
-            for element, value, end in elements(raw, Span(4, len(raw) - 1))
-        }
+        fields = elements_by_name(raw)
         names = decode(as_document(b"".join(fields.get(it, b"") for it in _NAMING_FIELDS)))
         if "ns" not in names or self._selects(names):
             return raw
