@@ -189,8 +189,8 @@ def _find_batch(raw: bytes, name: bytes) -> tuple[int, Span]:
         end = head.end() + int.from_bytes(raw[head.end() : begin], "little") - 1
         if begin <= end < len(raw):
             return head.start(1) - 1, Span(begin, end)
-    _, cursor = find_container(raw, b"cursor")
-    return cursor.begin, find_container(raw, name, cursor)[1]
+    cursor = find_container(raw, b"cursor")
+    return cursor.begin, find_container(raw, name, cursor)
 
 
 def decode(raw: bytes) -> Document:
@@ -235,7 +235,7 @@ def documents_as_events(
 
     def decode_one(events: bytes, begin: int, end: int) -> Mapping[str, object]:
         event = Span(begin + len(_ELEMENT) + _INT32.size, end - 1)
-        _, fields = find_container(events, b"fullDocument", event)
+        fields = find_container(events, b"fullDocument", event)
         return next(decode_all([events[fields.begin - _INT32.size : fields.end + 1]]))
 
     for run in _in_runs(_bounds(raw, span), enough_bytes=_LONG_RUN_BYTES):

@@ -321,15 +321,15 @@ def elements(raw: bytes, span: Span) -> Iterator[tuple[int, int, int]]:
         yield element, value, end
 
 
-def find_container(raw: bytes, name: bytes, among: Span | None = None) -> tuple[Span, Span]:
-    """Return the span of the element called `name`, and the span of the elements in its value.
+def find_container(raw: bytes, name: bytes, among: Span | None = None) -> Span:
+    """Return the span of the elements in the document or array called `name`.
 
     Searches the elements `among`, or by default the top level of `raw`. Raises BSONError if the
     element is missing, or is neither a document nor an array.
     """
     for element, value, end in elements(raw, among or _inside(raw, 0, len(raw))):
         if raw[element + 1 : value - 1] == name:
-            return Span(element, end), _inside(raw, value, end)
+            return _inside(raw, value, end)
     raise InvalidBSON(f"the BSON document has no field {name!r}")
 
 
