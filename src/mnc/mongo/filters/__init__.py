@@ -15,5 +15,5 @@
 | `drift` | the named fields that have vanished, or changed their type |
 | `images` | the settings that need pre- and post-images |
 | `record` | what is remembered about a collection's fields, and the remedies of its reports |
-| `collection_probe` | one collection's misses, drift and images, while the service runs |
+| `collection_probe` | one collection's misses and drift, while the service runs |
 """

@@ -112,10 +112,6 @@ class CollectionProbe:
         """
         self._proven |= proven_filters(self._own, seen.evidence, seen.published)
         self._drift.note_published(seen.published, now)
-        return self._examine_fields(seen, now)
-
-    def _examine_fields(self, seen: Seen, now: float) -> bool:
-        """Look for drift and for misses; return whether the documents show something new."""
         if self._layout is None or now - self._layout_at >= _LAYOUT_S:
             self._layout, self._layout_at = find_layout(self._connection, self._namespace), now
         if self._layout is None:

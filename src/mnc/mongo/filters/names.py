@@ -30,16 +30,13 @@ def has_collection(test: _Expression, *, database: str | None) -> _Expression:
     """
 
     def passes(field: str) -> _Expression:
-        return {"$let": {"vars": {"name": name_in(field, database=database)}, "in": test}}
+        name: object = f"${field}.coll"
+        if database == ALL_DATABASES:
+            name = {"$concat": [f"${field}.db", ".", name]}
+        return {"$let": {"vars": {"name": name}, "in": test}}
 
     is_rename = {"$eq": ["$operationType", "rename"]}
     return {"$or": [passes("ns"), {"$and": [is_rename, passes("to")]}]}
-
-
-def name_in(field: str, *, database: str | None) -> object:
-    """Return an expression for the NAME of the collection in an event's field `ns` or `to`."""
-    name = f"${field}.coll"
-    return {"$concat": [f"${field}.db", ".", name]} if database == ALL_DATABASES else name
 
 
 def is_among(names: Collection[str]) -> _Expression:
