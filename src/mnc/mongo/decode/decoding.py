@@ -362,7 +362,6 @@ def _decode_events(raw: bytes, run: Span) -> list[Document]:
 def _decode_with_defects(
     raw: bytes, span: Span, *, run_bytes: int = RUN_BYTES
 ) -> tuple[Document, AbstractSet[DecodingDefect]]:
-    """Decode a document, and return the defects that were noticed."""
     decoder, before = IncrementalDecoder(raw, run_bytes), replacements()
     with _pausing_gc_if_large(span.end - span.begin):
         document = decoder.document(*span)

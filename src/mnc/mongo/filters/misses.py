@@ -115,7 +115,6 @@ def _explained(
     query: Query,
     in_document: Callable[[Expectation], Expectation | None] = lambda it: it,
 ) -> Miss:
-    """Return the miss with its cause, if it has one."""
     expected = {it: own for it in expectations(query) if (own := in_document(it))}
     found = {it: sample.matched(it.probes()) for it in islice(expected, _MAX_EXPECTATIONS)}
     unmet = {it: why for it in found if (why := it.why_unmet(found[it]))}
