@@ -231,13 +231,13 @@ async def test_the_log_suggests_mnc_snapshot_for_a_collection_that_already_has_a
     """Turning on MONGO_SNAPSHOT takes no initial snapshot of a collection that was watched before.
 
     An operator might wait in vain for the existing documents. So when such a collection resumes,
-    the log names the command that publishes them.
+    the log names the command that publishes them. Every handover logs it, hence the condition.
     """
     checkpoint = LaneProgress(position=Position(token=ResumeToken("82")), stream_seq=StreamSeq(1))
     with capture_logs() as logs:
         lane.acquired(checkpoint, takes_snapshots=True)
         lane.acquired(checkpoint, takes_snapshots=False)
-    assert "mnc snapshot test.users" in logs[0]["snapshot"]
+    assert "if consumers lack its documents, run mnc snapshot test.users" in logs[0]["snapshot"]
     assert "snapshot" not in logs[1]
 
 
