@@ -527,6 +527,7 @@ def discovery_failing(scene):
     scene.deploy_with_least_privilege(MONGO_WATCH_COLLECTIONS="users,crm.*")
     scene.instance = scene.deployment.start()
     yield
+    scene.deployment.client.crm.create_collection("contacts")  # or the glob would be reported
     scene.db.command("grantRolesToUser", "mnc", roles=[{"role": "read", "db": "crm"}])
 
 
@@ -697,7 +698,7 @@ def pipeline_without_the_prefix(scene):
     scene.restart(MONGO_PIPELINE="")
 
 
-@incident("field_exposed", "ssn")
+@incident("field_exposed", "ssn", **_OUTAGE)
 def overlapping_sections(scene):
     path = scene.folder / "mnc.toml"
     path.write_text(
