@@ -76,7 +76,8 @@ def test_running_connectors_switch_to_atomic_batches_a_day_after_a_nats_upgrade(
             cluster.replace_lost(deployment.stream)
         assert publish_in("sequential")
         let_a_day_pass(cluster.url, deployment.stream)
-        wait_until(lambda: publish_in("atomic"), timeout_s=90, what="atomic batches")
+        # mnc looks once a minute, and looks again if a busy server hasn't reported its version.
+        wait_until(lambda: publish_in("atomic"), timeout_s=150, what="atomic batches")
         writer.wait_for_events(200)
 
         for connector in connectors:
