@@ -21,7 +21,8 @@ def getaddrinfo(host, *args, **options):
 
 socket.getaddrinfo = getaddrinfo
 if "DEADLINE_S" in os.environ:
-    importlib.import_module(f"{program}.name_lookup")._DEADLINE_S = float(os.environ["DEADLINE_S"])
+    package = "mnc.support" if program == "mnc" else program
+    importlib.import_module(f"{package}.name_lookup")._DEADLINE_S = float(os.environ["DEADLINE_S"])
 runpy.run_module(program, run_name="__main__")
 """
 """Runs a program with a stand-in for the system's resolver, so that no query leaves the machine."""

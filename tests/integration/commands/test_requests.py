@@ -118,7 +118,8 @@ def test_a_snapshot_warns_if_its_subjects_need_gigabytes(deploy):
     for name in deployment.collections:
         deployment.db[name].insert_many([{}, {}])
     assert deployment.start_ready().terminate() == 0
-    large = {CONSTANTS: json.dumps({"check.subject_memory._BYTES_PER_SUBJECT": [2**29, 2**30]})}
+    sizes = {"commands.check.subject_memory._BYTES_PER_SUBJECT": [2**29, 2**30]}
+    large = {CONSTANTS: json.dumps(sizes)}
 
     def warns(*arguments, **settings):
         done = run_mnc("snapshot", *arguments, env=deployment.settings | large | settings)
