@@ -1,5 +1,6 @@
 """The pytest plugin that applies `expected_failures.toml`, in the folders of `__main__.py`."""
 
+import re
 import sys
 import tomllib
 from pathlib import Path
@@ -33,7 +34,8 @@ def pytest_collection_modifyitems(items):
 def pytest_runtest_makereport(item, call):
     report = yield
     entry = _entry_for(item)
-    if entry and hasattr(report, "wasxfail") and entry["error"] not in call.excinfo.exconly():
+    is_excused = entry and hasattr(report, "wasxfail")
+    if is_excused and not re.search(entry["error"], call.excinfo.exconly()):
         del report.wasxfail  # the listed break doesn't explain this failure
         report.outcome = "failed"
     return report
