@@ -109,6 +109,7 @@ class _Shop:
         await self._start("mirror", self._run_mirror)
         await self._start("mailer", self._recipes.run_mailer)
         await self._start_tenant()
+        await self._run("wait", "audit")  # until Node has created it, or a wait wouldn't know it
 
     async def _start(self, name, run):
         state = WorkerState()
