@@ -1,7 +1,8 @@
 """A cluster of three nats-servers with a replicated stream."""
 
+import os
 import shutil
-import time
+from unittest import mock
 
 from tests.injection.processes import freeze, thaw
 from tests.support.checklist import CHECKLIST
@@ -27,11 +28,9 @@ cluster: {{
 }}
 """
 
-_JOIN_S = 5.0
-"""The metadata leader normally knows all nodes within two seconds of their start."""
-
-_NO_SUITABLE_PEERS = 10005
-"""JetStream's error code if the metadata leader knows too few nodes for a stream."""
+_ONE_THREAD = {"GOMAXPROCS": "1"}
+"""For nats-server 2.10. Its goroutine that sends Raft messages may run before `setSystemAccount`
+has stored the account, and then drops them all until a restart. With one thread, it runs later."""
 
 _UNAVAILABLE = 10008
 """JetStream's error code while the cluster has no metadata leader."""
@@ -59,11 +58,7 @@ class NatsCluster:
             name: _CONFIG.format(name=name, port=port, routes=routes(name)) + extra_config
             for name, port in ports.items()
         }
-        self._servers = {
-            name: start(extra_config=config, version=self._versions[name])
-            for name, config in self._configs.items()
-            if name not in late
-        }
+        self._servers = {name: self._start_node(name) for name in NODES if name not in late}
         self._away = set(late)
         if waits:
             self._wait_serving()
@@ -162,8 +157,7 @@ class NatsCluster:
 
     def join(self, name):
         """Start a node that is late."""
-        config, version = self._configs[name], self._versions[name]
-        self._servers[name] = self._start(extra_config=config, version=version)
+        self._servers[name] = self._start_node(name)
         self._away.discard(name)
         self._wait_serving()
 
@@ -173,6 +167,11 @@ class NatsCluster:
         self.stop(name)
         self._versions[name] = version
         self.come_back(name)
+
+    def _start_node(self, name, *data_dir, **options):
+        config, version = self._configs[name], self._versions[name]
+        with mock.patch.dict(os.environ, _ONE_THREAD if str(version).startswith("2.10.") else {}):
+            return self._start(*data_dir, extra_config=config, version=version, **options)
 
     # --- faults -----------------------------------------------------------------------------------
 
@@ -201,35 +200,17 @@ class NatsCluster:
         if server.is_alive:
             thaw(server)
         else:
-            self._servers[name] = self._start(
-                server.data_dir,
-                port=server.port,
-                extra_config=self._configs[name],
-                version=self._versions[name],
-            )
+            self._servers[name] = self._start_node(name, server.data_dir, port=server.port)
         self._away.discard(name)
 
     # --- what is asked ----------------------------------------------------------------------------
 
     def _wait_serving(self):
-        """Wait until JetStream has a leader and knows all nodes, so that it places replicas.
-
-        If two nodes of nats-server 2.10 stand in the first election, the winner may leave the loser
-        out of the metadata group for good. That node joins the group when it is restarted.
-        """
-        began_s = time.monotonic()
-        may_restart = any(str(it).startswith("2.10.") for it in self._versions.values())
+        """Wait until JetStream has a leader and knows all nodes, so that it places replicas."""
 
         def is_serving():
-            nonlocal may_restart
             probe = {"name": "probe", "num_replicas": len(self._servers)}
             answer = self._ask("STREAM.CREATE.probe", probe)
-            lacks_node = answer.get("error", {}).get("err_code") == _NO_SUITABLE_PEERS
-            if may_restart and lacks_node and time.monotonic() - began_s > _JOIN_S:
-                may_restart = False
-                for name in NODES:
-                    self.stop(name)
-                    self.come_back(name)
             return "config" in answer and self._ask("STREAM.DELETE.probe").get("success")
 
         wait_until(is_serving, timeout_s=_START_S, what="the cluster to be there")
