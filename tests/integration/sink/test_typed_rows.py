@@ -6,6 +6,7 @@ from uuid import uuid4
 import psycopg
 import pytest
 from bson import Decimal128
+from mnc_postgres.views import keeper
 from tests.integration.sink.shop import shop
 from tests.support.postgres import is_postgres_before
 
@@ -243,6 +244,38 @@ def test_every_element_has_the_seq_and_the_time_of_its_document(shop):
     for view in "orders__items", "orders__items__tags":
         assert shop.query(f"select _seq, _synced_at from analytics.{view}") == expected
     assert "Join" not in str(shop.query("explain select value from analytics.orders__items__tags"))
+
+
+def test_a_first_load_only_inserts_and_an_update_still_reaches_every_element(shop):
+    order = {"_id": 1, "keys": 1, "are_new": 2, "items": [{"misfits": ["a"], "synced_at": 3}]}
+    shop.keep(order)
+    ((versions,),) = shop.query(f"{_TYPED_TABLES} and relname ~ '_versions_'")
+    for count in 0, 1:
+        assert (_count(shop.url, versions), shop.check().losses) == (count, [])
+        expected = shop.query("select _seq, _synced_at from analytics.orders")
+        for view in "orders__items", "orders__items__misfits":
+            assert shop.query(f"select _seq, _synced_at from analytics.{view}") == expected
+        shop.write(order | {"keys": 2})
+
+
+def test_a_first_load_finds_the_fields_that_its_sample_has_missed(shop, monkeypatch):
+    async def first_key(*_):
+        return ["1"]
+
+    monkeypatch.setattr(keeper, "sample_keys", first_key)
+    shop.keep(
+        {"_id": 1, "items": [{"a": 1}]}, {"_id": 2, "rare": 2}, {"_id": 3, "items": [{"b": 3}]}
+    )
+    assert (shop.rows()[1]["rare"], shop.rows("orders__items")[1]["b"]) == (2, 3)
+
+
+@pytest.mark.parametrize("view", ["orders", "orders__tags"])
+def test_a_dropped_view_is_filled_again_beside_the_rows_of_the_others(shop, view):
+    shop.keep({"_id": 1, "tags": ["a", "b"]})
+    shop.db.execute(f"drop view analytics.{view}")
+    shop.keep()
+    assert shop.stored_views() == ["orders", "orders__tags"]
+    assert (shop.rows(), len(shop.rows("orders__tags"))) == ([{"_id": 1}], 2)
 
 
 @pytest.mark.parametrize("chosen", [None, "pglz"])
