@@ -73,20 +73,24 @@ class _Collected:
                 self.deliveries, self.pin = self.deliveries + 1, headers.get("Nats-Pin-Id", "")
 
 
-def is_needed(consumers: Sequence[ListedConsumer], *, is_running: bool) -> bool:
-    """Return whether a replica may be at work. Without a window, it doesn't pull during a call."""
-    if not is_worker(consumers[0]):
-        return False
-    if restart_until_s(consumers[0]) == UNTIL_REPLACED_S:  # an interrupted command has taken over
-        return False
-    return is_running or any(restart_until_s(it) or not _is_returned(it) for it in consumers)
+def is_needed(first: ListedConsumer) -> bool:
+    """Return False for a plain consumer, and if an interrupted command has already taken over.
+
+    No listing proves that a worker is stopped: a replica doesn't show between two pulls.
+    """
+    return is_worker(first) and restart_until_s(first) != UNTIL_REPLACED_S
 
 
 def _is_returned(consumer: ListedConsumer) -> bool:
-    """Return whether the replica that had the unacknowledged messages has shut down."""
+    """Return whether the replica that had the unacknowledged messages has shut down.
+
+    They need no collecting then, which would have to wait for a failed change's retry.
+    """
+    if consumer.has_receiver or restart_until_s(consumer):  # the note may be another replica's
+        return False
     note = consumer.metadata.get("mnc.progress", "")
     found = re.fullmatch(rf"{consumer.deliveries} \d+ \d+ (\d+) \d+", note)
-    return not consumer.unacknowledged or bool(found and consumer.may_hold(int(found[1])))
+    return bool(found and consumer.may_hold(int(found[1])))
 
 
 async def take_over(api: StreamApi, consumers: Sequence[ListedConsumer]) -> list[ListedConsumer]:
@@ -109,15 +113,17 @@ async def _take_over(api: StreamApi, consumers: Sequence[ListedConsumer]) -> lis
     limit_s, began_at_s = notice_s + ack_wait_s + _CALLS_S, trio.current_time()
     noted_at_s, quiet_looks = math.inf, 0
     collected: Mapping[str, _Collected] = {}
+    returned = {it.name: it.deliveries for it in consumers if _is_returned(it)}
     while trio.current_time() < began_at_s + limit_s:
         listed = await _list_again(api, consumers)
+        in_use = [it for it in listed if it.deliveries != returned.get(it.name)]
         if not await _keep_noted(api, listed) or not collected:
             noted_at_s = trio.current_time()
         if trio.current_time() < noted_at_s + notice_s or any(
             it.has_receiver or it.deliveries != collected[it.name].deliveries for it in listed
         ):
             collected, quiet_looks = {it.name: _Collected(it.deliveries) for it in listed}, 0
-        elif lacking := [it for it in listed if collected[it.name].missing(it) > 0]:
+        elif lacking := [it for it in in_use if collected[it.name].missing(it) > 0]:
             quiet_looks = 0
             async with trio.open_nursery() as nursery:
                 for consumer in lacking:

@@ -147,7 +147,7 @@ def test_a_replay_keeps_each_documents_order_under_writes_and_kills(
         with _start_replay(stream, "mailer") as replay:
             mailer.wait(lambda it: "mnc.restart" in str(it.info(stream)), "the note")
             kill_a_replica()
-            assert "mailer: continues" in replay.stdout.read()
+            assert "mailer: will continue" in replay.stdout.read()
 
     def is_complete(_):
         handled = _versions(mailer.steps("handled"))
@@ -261,7 +261,7 @@ def test_a_replica_that_was_frozen_during_a_restart_acknowledges_nothing_of_the_
         process.send_signal(signal.SIGSTOP)
     (tmp_path / "gate").touch()
     for command in [_start_replay(stream, it.name) for it in services]:
-        assert "ready to start" in command.communicate()[0]
+        assert "will continue" in command.communicate()[0]
     for process in replicas:
         process.send_signal(signal.SIGCONT)
     services.expect([1, 2, 1, 2]).stop()
@@ -299,5 +299,5 @@ def test_a_replica_of_the_last_release_keeps_running_through_a_restart(start_str
     mailer = _mailer(serve, stream, concurrency=4)
     mailer.add_replica(["env", f"PYTHONPATH={path}", sys.executable, program])
     mailer.wait(lambda it: it.steps("handled"), "the change")
-    assert "mailer: continues" in _run(stream, *_REPLAY)
+    assert "mailer: will continue" in _run(stream, *_REPLAY)
     mailer.wait(lambda it: len(it.steps("handled")) == 2, "the replay")

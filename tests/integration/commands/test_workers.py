@@ -3,7 +3,9 @@
 import json
 import subprocess
 import sys
+from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from signal import SIGHUP, SIGINT, SIGKILL, SIGTERM
 
 import pytest
@@ -104,6 +106,44 @@ def test_the_workers_command_can_restart_repartition_and_remove_a_worker(deploy)
     assert "mailer" not in str(left)
 
 
+@contextmanager
+def _asking(deployment, *command):
+    """Run a command up to its question."""
+    pipes = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
+    arguments = [sys.executable, "-m", "mnc", "workers", *command]
+    with subprocess.Popen(arguments, env=deployment.settings, text=True, **pipes) as process:
+        assert any("[y/N]" in line for line in process.stderr)
+        yield process
+
+
+def test_a_replica_that_a_command_has_not_seen_at_first_is_still_respected(deploy):
+    """It was between two pulls, or as here, it has started while the question was open."""
+    deployment = deploy(collections=("users",))
+    _publish(deployment, deployment.start_ready(), ["first"])
+    with RunningWorker(deployment) as worker:
+        worker.wait_for(["first"])
+    with (
+        _asking(deployment, "remove", "mailer") as removal,
+        _asking(deployment, "restart", "mailer", "--from", "start") as restart,
+        RunningWorker(deployment) as worker,
+    ):
+        assert "mailer is running" in removal.communicate("y\n")[1]
+        said, complaint = restart.communicate("y\n")
+        assert "with 1 change" in said, complaint
+        worker.wait_for(["first"])
+
+
+def test_a_restart_of_a_stopped_worker_does_not_wait_for_a_changes_retry(deploy):
+    """NATS keeps the change from the command until then, as if a call were running."""
+    deployment = deploy(collections=("users",))
+    deployment.start_ready()
+    deployment.db.users.insert_one({"poison": 1})
+    with RunningWorker(deployment, retry_delay_s=3600):
+        show = partial(_run, deployment, "show", "mailer", "--json")
+        wait_until(lambda: json.loads(show())["failing"], timeout_s=60, what="the failure")
+    assert "skip 1" in _run(deployment, "restart", "mailer", "--from", "now", "-y")
+
+
 def test_a_restart_counts_the_unhandled_changes_of_the_slowest_partition(deploy):
     """Otherwise it would announce fewer skipped changes than the worker loses."""
     deployment = deploy(collections=("users",), **_partitions(2))
@@ -121,8 +161,8 @@ import os, sys
 from mnc.commands.cli.workers import workers
 from mnc.workers import requests
 
-async def ask_and_signal(api, *request, ask=requests._ask):
-    await ask(api, *request)
+async def ask_and_signal(api, *request, ask=requests._ask, **options):
+    await ask(api, *request, **options)
     for number in sys.argv[1:] if request == ("DELETE", "mailer") else ():
         os.kill(os.getpid(), int(number))
 

@@ -28,7 +28,7 @@ from mnc.nats.read.event_parsing import read_event
 from mnc.support.formatting import format_duration
 from mnc.support.json_text import to_json
 from mnc.workers import requests, takeover
-from mnc.workers.layout import Layout, collections_of, is_worker, why_rejected
+from mnc.workers.layout import Layout, collections_of, is_worker, why_rejected, worker_name
 from mnc.workers.partition_changes import order_warning
 from mnc.workers.partition_view import estimate_replicas
 from mnc.workers.progress import Worker
@@ -345,6 +345,9 @@ def remove(lookup: WorkerLookup, name: str, is_confirmed: bool) -> None:
     _ask(
         f"{name} will lose its position in the stream, with {unhandled}", "Remove it?", is_confirmed
     )
+    in_use = lookup.run(worker.subjects.stream, partial(requests.with_receivers, observed_s=1))
+    if name in map(worker_name, in_use):
+        raise requests.running_error(name)
     names = [it.name for it in worker.consumers]
     with _uninterrupted():
         lookup.run(worker.subjects.stream, partial(requests.remove, names=names))
@@ -385,12 +388,8 @@ def _uninterrupted() -> Iterator[None]:
             signal.signal(number, handler)
 
 
-def _is_running(worker: Worker) -> bool:
-    return any(it.consumer.has_receiver or it.has_advanced for it in worker.partitions)
-
-
 def _stopped(worker: Worker) -> Worker:
-    if _is_running(worker):
+    if any(it.consumer.has_receiver or it.has_advanced for it in worker.partitions):
         raise requests.running_error(worker.name)
     return worker
 
@@ -454,10 +453,9 @@ def _carry_out(
     Unless the plan `repeats` changes on purpose, it leaves out what replicas have handled since, up
     to the first of the `additions`.
     """
-    stream, is_running = worker.subjects.stream, _is_running(worker)
-    old, configs = worker.consumers, plan.configs
-    if takeover.is_needed(old, is_running=is_running):
-        tell(f"waiting for the replicas of {worker.name} to finish their calls")
+    stream, old, configs = worker.subjects.stream, worker.consumers, plan.configs
+    if takeover.is_needed(old[0]):
+        tell(f"waiting for any replicas of {worker.name} to finish their calls")
         old = lookup.run(stream, partial(takeover.take_over, consumers=old))
         if not repeats:
             move = partial(without_handled, configs=configs, planned=worker.consumers, now=old)
@@ -469,7 +467,7 @@ def _carry_out(
             configs = [{**configs[0], "opt_start_seq": start_seq}]
     with _uninterrupted():
         lookup.run(stream, partial(requests.replace, old=old, configs=configs))
-        print_line(f"{worker.name}: {'continues' if is_running else 'ready to start'}, {outcome}")
+        print_line(f"{worker.name}: will continue {outcome}")
     return int(configs[0]["opt_start_seq"])
 
 

@@ -13,13 +13,14 @@ from mnc.errors import MncError
 from mnc.nats.config.stream_config import is_created_by_mnc
 from mnc.nats.connection.session import NatsSession
 from mnc.nats.connection.stream_api import StreamApi, list_streams
-from mnc.nats.read.durable_consumers import ConsumerLister
 from mnc.workers.layout import is_worker, worker_name
+from mnc.workers.requests import with_receivers
 
 _OWN_DATABASES: Final = {"admin", "config", "local"}
 
 _STOPPING_S: Final = 0.25
 """How long NATS may still have the pull request of a worker that was just stopped."""
+_OBSERVED_S: Final = 0.1
 
 
 class WorkerRunningError(MncError, kind="worker_running"):
@@ -60,8 +61,8 @@ async def _own_streams(session: NatsSession) -> list[StreamApi]:
 async def _running_workers(session: NatsSession) -> list[str]:
     names = set[str]()
     for stream in await _own_streams(session):
-        consumers, _ = await ConsumerLister(stream).all()
-        names |= {worker_name(it) for it in consumers if is_worker(it) and it.has_receiver}
+        consumers = await with_receivers(stream, observed_s=_OBSERVED_S)
+        names |= {worker_name(it) for it in consumers if is_worker(it)}
     return sorted(names)
 
 
