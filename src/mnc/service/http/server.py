@@ -115,8 +115,7 @@ async def serve(
 
 class _Connections:
     def __init__(self, app: ASGIApp) -> None:
-        # Hypercorn has its own types for the ASGI interface.
-        self._app = ASGIWrapper(cast("ASGIFramework", partial(_answer_websockets_late, app)))
+        self._app = partial(_answer_websockets_late, app)
         self._config = Config()
         self._config.keep_alive_timeout = _KEEP_ALIVE_S
         self._config.include_server_header = False
@@ -146,9 +145,22 @@ class _Connections:
             structlog.get_logger().debug("http.connection_failed", error=name)
 
     def _server(self, stream: trio.SocketStream) -> TCPServer:
+        # Hypercorn has its own types for the ASGI interface.
+        app = ASGIWrapper(cast("ASGIFramework", partial(_answer_if_open, stream, self._app)))
         # Hypercorn also accepts plain streams, although its annotation says only TLS.
         tls_or_plain = cast("trio.SSLStream[trio.SocketStream]", stream)
-        return TCPServer(self._app, self._config, self.context, ConnectionState({}), tls_or_plain)
+        return TCPServer(app, self._config, self.context, ConnectionState({}), tls_or_plain)
+
+
+async def _answer_if_open(
+    stream: trio.SocketStream, app: ASGIApp, scope: Scope, receive: Receive, send: Send
+) -> None:
+    """Call `app`, unless the idle timeout has closed the connection just as the request arrived.
+
+    A browser repeats such a request, so an action of the web UI would be carried out twice.
+    """
+    if stream.socket.fileno() != -1:
+        await app(scope, receive, send)
 
 
 async def _answer_websockets_late(app: ASGIApp, scope: Scope, receive: Receive, send: Send) -> None:

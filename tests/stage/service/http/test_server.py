@@ -1,13 +1,16 @@
 """The HTTP server: binding its socket, limiting connections, and shutting down."""
 
 import errno
+import os
 import socket
+import time
 from contextlib import AsyncExitStack, suppress
 from importlib.metadata import version
 
 import httpx
 import pytest
 import trio
+import trio.testing
 from structlog.testing import capture_logs
 from tests.stage.service.http.serving import FakeProbes, is_alive, start_server
 from tests.support.http_client import HTTP_OPTIONS
@@ -124,6 +127,31 @@ async def test_a_client_that_sends_its_headers_too_slowly_is_disconnected(nurser
         slow = await connect(port)
         with pytest.raises(trio.BrokenResourceError):
             await _trickle(slow, b"GET /livez HTTP/1.1\r\nX-Slow: " + b"z" * 1000)
+
+
+async def test_a_request_that_meets_the_idle_timeout_is_either_answered_or_ignored(
+    nursery, connect, monkeypatch
+):
+    """A browser repeats an unanswered request on a new connection, even a POST."""
+    monkeypatch.setattr(server, "_KEEP_ALIVE_S", 0.3)
+    handled, answered, inner = [], 0, build_app(FakeProbes())
+
+    async def app(scope, receive, send):
+        handled.append(scope)
+        await inner(scope, receive, send)
+
+    port = await start_server(nursery, app)
+    with trio.fail_after(30):
+        clients = [await connect(port) for _ in range(30)]
+        await trio.testing.wait_all_tasks_blocked()
+        for client in clients:  # without a checkpoint, as if the process were frozen
+            os.write(client.socket.fileno(), GET_LIVEZ)
+        time.sleep(0.3)  # noqa: ASYNC251
+        for client in clients:
+            with suppress(trio.BrokenResourceError):
+                answered += bool(await client.receive_some())
+        await trio.testing.wait_all_tasks_blocked()
+    assert len(handled) == answered
 
 
 _UPGRADE = b"GET /livez HTTP/1.1\r\nHost: test\r\nConnection: Upgrade, HTTP2-Settings\r\n"
