@@ -2,6 +2,6 @@
 apiVersion: v2
 name: mnc
 description: Change data capture from MongoDB to NATS JetStream
-version: 0.9.0
-appVersion: 0.9.0
+version: 0.10.0
+appVersion: 0.10.0
 kubeVersion: '>=1.31.0-0'

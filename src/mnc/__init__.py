@@ -23,4 +23,4 @@ types, `lifecycle` a lane's states, and `errors` and `problems` what can go wron
 the image's probe. Imports only point downwards through the layers in pyproject.toml.
 """
 
-__version__ = "0.9.0"
+__version__ = "0.10.0"

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from tests.support.missing import require_program, skip_or_fail
 
-LAST_RELEASE = "e6abf3ab"
+LAST_RELEASE = "ad45a6e0"
 """The commit that runs beside this one, and to which users can roll back."""
 
 

@@ -15,7 +15,7 @@ components:
 images:
   - name: mnc
     newName: registry.example.com/mnc
-    newTag: 0.9.0
+    newTag: 0.10.0
 configMapGenerator:
   - name: mnc
     behavior: merge
