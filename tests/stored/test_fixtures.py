@@ -11,6 +11,7 @@ The fixtures of development builds have the older forms that still need a reader
 | `outdated-check` | a progress row that an older sink wrote after a newer one |
 | `converting-views` | the views of 0.7.0, which convert the documents, with their statistics |
 | `typed-rows` | views of typed rows, with their triggers |
+| `typed-versions` | typed rows with their table of versions |
 | `remembered-workers` | the record of a stream's workers; see `test_workers.py` |
 | `tenant-moves` | a change of tenant as three messages, and what `mnc wait` and a glob store |
 
@@ -20,6 +21,7 @@ The markers of 0.1.0 to 0.4.0 have no `partitionHistory`.
 from functools import partial
 
 import pytest
+from packaging.version import Version
 from tests.faults.test_kv_bucket import read_bucket
 from tests.stored.fixture import FIXTURES, read_description, read_oplog, restore
 from tests.stored.installation import COLLECTIONS, DATABASE, STREAM, TIMEOUT_S, Installation
@@ -35,8 +37,11 @@ pytestmark = pytest.mark.slow
 
 _NAMES = sorted(it.name for it in FIXTURES.iterdir())
 
-_BETWEEN = [name for name in _NAMES if name[0].isdigit()][1:-1]
+_RELEASES = sorted((name for name in _NAMES if name[0].isdigit()), key=Version)
+
+_BETWEEN = _RELEASES[1:-1]
 """The releases after the first and before the last."""
+
 _OPERATIONS = {"i": "insert", "u": "update", "d": "delete"}
 _EXPECTED = {"consumer_stopped", "consumer_cut_off", "collection_missing"}
 """The workers don't run, and the glob matches no collection."""
@@ -50,8 +55,7 @@ _LAST = ("insert", 99)
 
 def test_the_last_release_has_a_fixture():
     """A release gets its fixture when it becomes `LAST_RELEASE`, while it is easy to run."""
-    commands = [read_description(FIXTURES / name)["command"] for name in _NAMES]
-    assert any(LAST_RELEASE in command.split() for command in commands)
+    assert LAST_RELEASE in read_description(FIXTURES / _RELEASES[-1])["command"].split()
 
 
 @pytest.mark.parametrize("name", [*sorted({*_NAMES} - {*_BETWEEN}), *variants(*_BETWEEN)])
