@@ -109,21 +109,17 @@ class Service:
         self._journal, self._errors = journal, journal.with_suffix(".errors")
         self.replicas = {}
         """The processes by their ids."""
-        self._announcing = []
-        """The replicas that write `started: PID`, which the programs of old releases don't."""
 
     def add_replica(self, command=None, **options):
         arguments = [*(command or self._command), json.dumps(self._options | options)]
         with self._journal.open("ab") as stdout, self._errors.open("ab") as stderr:
             process = start_program(arguments, output=stdout.fileno(), errors=stderr.fileno())
         self.replicas[process.pid] = process
-        if command is None:
-            self._announcing.append(process)
         return process
 
     def has_started(self):
         """Return whether each running replica handles SIGTERM, even one that has had no work."""
-        running = (it for it in self._announcing if it.poll() is None)
+        running = (it for it in self.replicas.values() if it.poll() is None)
         return all(f"started: {it.pid}\n" in self.log for it in running)
 
     def steps(self, step=None, **fields):

@@ -8,8 +8,8 @@ import pytest
 from tests.faults.test_kv_bucket import ask, count_reads, wait_equal
 from tests.support.asyncio_loop import run_asyncio
 from tests.support.nats_cluster import NatsCluster
-from tests.support.released import LAST_RELEASE, released_version
 from tests.support.soak import variants
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.short_timers("buckets")
 
@@ -84,17 +84,22 @@ def test_a_bucket_that_was_emptied_while_mnc_was_down_is_refilled(
 
 
 @pytest.mark.nightly
-def test_the_last_releases_bucket_is_refilled_after_a_restart_of_nats_2_10(deploy, start_own_nats):
-    """That server purges a stream with `first_seq` when it starts."""
-    deployment = _deploy(deploy, server := start_own_nats(version="2.10.26"))
-    old = deployment.start_ready(**released_version(LAST_RELEASE))
-    wait_equal(deployment)
-    assert old.terminate() == 0
+def test_a_bucket_with_a_first_seq_is_refilled_after_a_restart_of_nats_2_10(deploy, start_own_nats):
+    """Earlier releases created such buckets, and that server purges them when it starts."""
+    server = start_own_nats(version="2.10.26")
+    deployment = _deploy(deploy, server)
     connector = deployment.start_ready()
+    connector.wait_for_log("snapshot.completed")
+    wait_equal(deployment)
+    assert connector.terminate() == 0
+    config = ask(deployment, "STREAM.INFO.KV_mongo_users")["config"]
+    ask(deployment, "STREAM.DELETE.KV_mongo_users")
+    ask(deployment, "STREAM.CREATE.KV_mongo_users", **config | {"first_seq": 10**15})
+    deployment.start_ready()
     deployment.db.users.insert_one({"_id": "later"})
     wait_equal(deployment)
     _expire_events(deployment)
     server.stop()
     start_own_nats(server.data_dir, port=server.port, version="2.10.26")
-    connector.wait_for_log("snapshot.completed")
+    wait_until(lambda: "later" in count_reads(deployment), timeout_s=60, what="a snapshot")
     wait_equal(deployment)

@@ -4,7 +4,6 @@ import json
 
 import pytest
 from tests.support.jetstream import bucket_keys, read_messages
-from tests.support.manual import PAGES
 from tests.support.released import LAST_RELEASE, released_version
 from tests.support.sinks import TIMEOUT_S
 from tests.support.waiting import wait_until
@@ -16,7 +15,6 @@ _DOCUMENTS = 31
 _HIDDEN = "a hidden value"
 
 _BLANKING = {"$set": {"fullDocument.ssn": None}}
-_FOR_THE_LAST_RELEASE = [{"$set": {"fullDocument.blank": None}}, {"$unset": "fullDocument.ssn"}]
 
 _BUCKET = """
 [[collections]]
@@ -31,9 +29,8 @@ def test_copies_follow_a_drop_a_restore_and_out_after_a_rollback(make_world, tmp
 
     `orders` has the default snapshots and operations, so nothing else would repair its table.
     """
-    (page,) = (it.read_text() for it in PAGES if it.name == "upgrading.md")
-    assert "Write the result to a new field, and `$unset` the original" in page
-    config, released = tmp_path / "mnc.toml", released_version(LAST_RELEASE)
+    config = tmp_path / "mnc.toml"
+    released = released_version(LAST_RELEASE)
     world = make_world(
         collections=_COLLECTIONS,
         MNC_CONFIG=str(config),
@@ -71,7 +68,7 @@ def test_copies_follow_a_drop_a_restore_and_out_after_a_rollback(make_world, tmp
     sink = world.sink(*_COLLECTIONS, "--view-schema=analytics")
     wait_for_copies()
 
-    deployment.settings |= released | {"MONGO_PIPELINE": json.dumps(_FOR_THE_LAST_RELEASE)}
+    deployment.settings |= released
     assert deployment.run("check").returncode == 0
     sink.kill()
     world.sink(*_COLLECTIONS, "--view-schema=analytics", **released)

@@ -172,7 +172,7 @@ def is_checked(row: Mapping[str, Any]) -> bool:
     """Return whether a progress row's `has_rows` and the changes that were set aside are current.
 
     A writer that maintains neither moves `position` without `checked_position`. The last release
-    also distrusts a row without `checked_position`, so every write has to set both columns.
+    applies the same test, so every write has to set both columns.
     """
     if row.get("checked_position") is None:
         return "checked_position" not in row or row.get("has_rows") is not None

@@ -64,7 +64,7 @@ async def test_a_crash_during_the_start_does_not_skip_that_snapshot():
 
 @virtual_time
 async def test_a_checkpoint_that_does_not_know_the_hidden_fields_takes_no_snapshot():
-    """The last release has stored such checkpoints, and an upgrade must not repeat documents."""
+    """Earlier releases have stored such checkpoints, and an upgrade must not repeat documents."""
     world = World()
     world.source.insert("users", 3)
     await _snapshots(world, **_HASH)

@@ -4,7 +4,6 @@ The rest of the instance is this version's. Instances of the two versions only e
 """
 
 import importlib
-import pkgutil
 import sys
 from functools import cache
 from unittest.mock import patch
@@ -12,7 +11,6 @@ from unittest.mock import patch
 from tests.support.released import LAST_RELEASE, released_checkout
 
 import mnc.cluster
-import mnc.support
 from mnc.service import cluster_member
 
 
@@ -22,17 +20,10 @@ def released_cluster_code():
     return patch.multiple(cluster_member, Node=node.Node, NatsTransport=node.NatsTransport)
 
 
-def _moved_modules():
-    """Return the modules of `mnc.support` by the names that the last release imports."""
-    found = pkgutil.walk_packages(mnc.support.__path__, "mnc.support.")
-    return {it.name.replace(".support", ""): importlib.import_module(it.name) for it in found}
-
-
 @cache
 def _import_node():
     folder = released_checkout(LAST_RELEASE) / "src" / "mnc" / "cluster"
     with patch.dict(sys.modules), patch.dict(vars(mnc.cluster), __path__=[str(folder)]):
-        sys.modules.update(_moved_modules())
         modules = {name for name in sys.modules if name.startswith("mnc.cluster.")}
         for name in modules - {"mnc.cluster.status"}:  # its view is what the service reads
             del sys.modules[name]
