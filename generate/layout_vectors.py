@@ -13,7 +13,7 @@ is spelled differently from its own. The expected values come from `mnc.workers.
 
 import json
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Final, NamedTuple, cast
+from typing import Final, NamedTuple
 
 from mnc.encode.document_id import encode_document_id
 from mnc.encode.headers import KEY_HEADER, decode_headers
@@ -104,20 +104,20 @@ def records() -> Iterator[Mapping[str, object]]:
     for text in (_DEFAULT, _PARTITIONED):
         yield _record(f"{text} with an old marker", text, _Source(), is_old=True)
     for arguments in _HISTORIES:
-        yield _record_with_history(arguments, without="former")
-        yield _record_with_history(arguments, without="periods")
+        yield _record_with_history(arguments, has_periods=True)
+        yield _record_with_history(arguments, has_periods=False)
 
 
-def _record_with_history(arguments: Sequence[str], *, without: str) -> Mapping[str, object]:
+def _record_with_history(arguments: Sequence[str], *, has_periods: bool) -> Mapping[str, object]:
     ends = [f".{{partition:{it}}}" if it[:1].isdigit() else it for it in arguments]
     texts = ["{stream}.{collection}.{operation}" + it for it in ends]
     first, *later = map(_shape, map(SubjectTemplate, texts))
     history = SubjectHistory(first, 3)
     for number, shape in enumerate(later, 1):
         history = history.changed_to(shape, 10 * number, 1.8e9 + number)
-    record = _record(f"after {arguments}, without {without}", texts[-1], _Source())
-    field = {**cast(Mapping[str, object], history.write()["partitionHistory"])}
-    field.pop(without, None)
+    name = f"after {arguments}, with {'periods' if has_periods else 'their summary'}"
+    record = _record(name, texts[-1], _Source())
+    field = history.write()["partitionHistory"] if has_periods else without_periods(history)
     keyed, others_seq = history.last_keyed, history.others_until(history.present.partitioning)
     marker = json.loads(str(record["data"])) | {"partitionHistory": field}
     return {
@@ -130,6 +130,31 @@ def _record_with_history(arguments: Sequence[str], *, without: str) -> Mapping[s
             "keyedField": keyed.partitioning.field if keyed else "",
         },
     }
+
+
+def without_periods(history: SubjectHistory) -> dict[str, object]:
+    """Return `partitionHistory` in the old form that a stream may still have.
+
+    `former` has each partitioning's last events, and the last time at which it ended.
+    """
+    field: dict[str, object] = {"since": history.since_seq}
+    ended_at_s = {it.partitioning: it.ended_at_s for it in history.periods}
+    partitionings = {history.present.partitioning, *ended_at_s}
+    if len(partitionings) == 1 or all(it.partitions == 1 for it in partitionings):
+        return field
+    lasts = filter(None, map(history.period_of, sorted(ended_at_s, key=ended_at_s.__getitem__)))
+    field["former"] = [
+        {
+            "filter": it.partitioning.pattern,
+            "count": it.partitioning.partitions,
+            **({"field": it.partitioning.field} if it.partitioning.field else {}),
+            "after": it.after_seq,
+            "until": it.until_seq,
+            "endedAt": ended_at_s[it.partitioning],
+        }
+        for it in lasts
+    ]
+    return field
 
 
 def _shape(template: SubjectTemplate) -> Shape:

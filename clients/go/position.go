@@ -26,6 +26,7 @@ type position struct {
 // unknownAnchor is the anchor of a position with only two or three numbers.
 const unknownAnchor = -1
 
+// positionForm allows the seventh number of an old position, which repeats the third.
 var positionForm = regexp.MustCompile(`^\d+@\d+(@\d+((@\d+){3,4})?)?$`)
 
 func parsePosition(text string) (*position, error) {
@@ -49,13 +50,12 @@ func parsePosition(text string) (*position, error) {
 	return &parsed, nil
 }
 
-// String repeats the third number as the seventh. Only the last release needs it.
 func (p position) String() string {
 	text := fmt.Sprintf("%d@%d@%d", p.seq, p.createdS, p.stored.Unix())
 	if p.anchor == unknownAnchor {
 		return text
 	}
-	return fmt.Sprintf("%s@%d@%d@%d@%d", text, p.anchor, p.anchorNs, p.preexistingSeq, p.stored.Unix())
+	return fmt.Sprintf("%s@%d@%d@%d", text, p.anchor, p.anchorNs, p.preexistingSeq)
 }
 
 // accountsFor says whether nothing was missed if the collection's last event is eventSeq.

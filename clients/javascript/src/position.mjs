@@ -34,6 +34,7 @@ export function startAt(seq, createdS, storedMs, preexistingSeq) {
  * @returns {Position}
  */
 export function parsePosition(text) {
+  // An old position has a seventh number, which repeats the third.
   if (!/^\d+@\d+(@\d+((@\d+){3,4})?)?$/.test(text)) {
     throw new TypeError(`${JSON.stringify(text)} is not a position that this client has returned`);
   }
@@ -49,14 +50,10 @@ export function parsePosition(text) {
   };
 }
 
-/**
- * The seventh number repeats the third. Only the last release needs it.
- *
- * @param {Position} position
- */
+/** @param {Position} position */
 export function formatPosition({ seq, createdS, storedMs, anchor, anchorNs, preexistingSeq }) {
   const storedS = Math.floor(storedMs / 1000);
-  const rest = anchor === null ? [] : [anchor, anchorNs, preexistingSeq, storedS];
+  const rest = anchor === null ? [] : [anchor, anchorNs, preexistingSeq];
   return [seq, createdS, storedS, ...rest].join("@");
 }
 

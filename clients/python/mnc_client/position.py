@@ -34,7 +34,7 @@ class Position:
         """Read a position that a client has yielded. Raises ValueError for any other text."""
         is_numbers = re.fullmatch(r"[0-9]+(@[0-9]+)*", text)
         numbers = [int(each) for each in text.split("@")] if is_numbers else []
-        match numbers[:6] + numbers[7:]:  # the seventh is redundant
+        match numbers[:6] + numbers[7:]:  # an old seventh number repeats the third
             case [seq, created_s, stored_s, anchor, anchor_ns, preexisting_seq]:
                 # Only the previous process knew how many preexisting messages were still pending,
                 # so removals among them can no longer be ignored.
@@ -47,11 +47,9 @@ class Position:
         raise ValueError(f"{text!r} is not a position that this client has returned")
 
     def __str__(self) -> str:
-        stored_s = self.stored_ns // NS
-        numbers = [self.seq, self.created_s, stored_s]
+        numbers = [self.seq, self.created_s, self.stored_ns // NS]
         if self.anchor is not None:
-            # The seventh number repeats the third. Only the last release needs it.
-            numbers += [self.anchor, self.anchor_ns, self.preexisting_seq, stored_s]
+            numbers += [self.anchor, self.anchor_ns, self.preexisting_seq]
         return "@".join(map(str, numbers))
 
     def accounts_for(self, event_seq: int) -> bool:

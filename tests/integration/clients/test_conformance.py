@@ -1117,13 +1117,14 @@ def test_each_missing_permission_is_an_error(start_own_nats, deploy, consume):
     consume(stream.nats, user="no_inbox", inbox="_INBOX_other").run().expect("id", [1])
 
 
-def test_a_position_with_two_three_or_six_numbers_is_resumed(unlinked, consume):
-    """The sink and `from_now` store two or three, without an anchor. The seventh is redundant."""
+def test_a_position_with_two_three_or_seven_numbers_is_resumed(unlinked, consume):
+    """The sink and `from_now` store two or three, without an anchor. Old clients stored seven."""
     unlinked.insert([1])
     position = consume(unlinked.nats).read(1).kill()[0].split("@")
+    assert len(position) == 6
     unlinked.insert([2])
-    for fields in (2, 3, 6):
-        positions = ["@".join(position[:fields])] * 3
+    for numbers in (position[:2], position[:3], [*position, position[2]]):
+        positions = ["@".join(numbers)] * 3
         consumers = consume(unlinked.nats, positions, subject="cs.users.>")
         consumers.run().expect("subject", ["cs.users.insert.2"])
 

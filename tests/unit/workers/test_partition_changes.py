@@ -5,6 +5,7 @@ import random
 from itertools import pairwise
 
 import pytest
+from generate.layout_vectors import without_periods
 from tests.support.subject_shapes import SHAPES, positions_in, with_partitions
 from tests.unit.workers.listings import listed
 
@@ -200,8 +201,7 @@ def test_a_marker_with_only_the_summaries_keeps_them_and_its_headers(seed):
         if field is None:
             continue
         assert SubjectHistory.read(field, (), present) == history, periods
-        field.pop("periods", None)
-        field["subjects"] = _subjects_summary(history)
+        field = without_periods(history) | {"subjects": _subjects_summary(history)}
         converted = SubjectHistory.read(field, earlier, present)
         assert {*converted.earlier} >= {*earlier}, periods
         again = _subjects_summary(converted)

@@ -25,11 +25,7 @@ export function startAt(seq: number, createdS: number, storedMs: number, preexis
  * @returns {Position}
  */
 export function parsePosition(text: string): Position;
-/**
- * The seventh number repeats the third. Only the last release needs it.
- *
- * @param {Position} position
- */
+/** @param {Position} position */
 export function formatPosition({ seq, createdS, storedMs, anchor, anchorNs, preexistingSeq }: Position): string;
 /**
  * Return the position after a message.
