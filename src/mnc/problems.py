@@ -273,8 +273,7 @@ class Kind(Enum):
     CHANGES_UNCERTAIN = _Definition(
         "warning",
         "changes may have been skipped, because checkpoints were missing, the stream or the globs "
-        "were changed, MONGO_URI named a shard, or a collection was renamed to a name whose "
-        "settings may publish more",
+        "were changed, MONGO_URI named a shard, or a collection was renamed to a new name",
         "run `mnc snapshot` for the affected collections, or `mnc dismiss` to accept the loss; a "
         "loss that names no collection ends only with `mnc dismiss --discovery`",
         _LOSSES,

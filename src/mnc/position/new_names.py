@@ -5,20 +5,20 @@ of a new name, which may well be the backup of an excluded collection. So that r
 watch (`Cause.FIRST_WATCH`). Events such as a rename, a drop or a delete don't make a name known, or
 a nightly backup would be published in its second night.
 
-A rename from a name that is watched and isn't new keeps its snapshot, because consumers have
-discarded that name's documents, and the stream has shown them before. The result of `$out` comes
-from a temporary name, which is never watched.
+A rename from a watched name, or from another database, may be a migration, after which consumers
+need the documents under the new name. It may just as well be an archive, whose snapshot would fill
+the stream. No fact tells them apart, so without snapshots, that rename is reported as a loss, and
+the operator decides. The result of `$out` comes from a temporary name, which is never watched.
 
 The marker and the checkpoint record that a name is new, until the first batch with a document or a
 backfill. A record without that field counts as published. After a retirement, the retirement record
 remembers which of the latest names were still new.
 """
 
-from mnc.model import NO_MESSAGE, Namespace, ResumeToken
+from mnc.model import NO_MESSAGE
 from mnc.position.inputs import Policy, Stored
 from mnc.position.model import Position, SavedCheckpoint
 from mnc.position.questions import Ask, WasPublishedElsewhere
-from mnc.position.retirement import RetirementRecord
 
 
 def is_new_name(
@@ -38,23 +38,3 @@ def is_new_name(
     if stored.retirement is not None and policy.namespace in stored.retirement.recent:
         return policy.namespace in stored.retirement.new_names
     return in_stream is None and not ask(WasPublishedElsewhere())
-
-
-def was_published_at(
-    rename: ResumeToken,
-    previous: Namespace,
-    checkpoint: SavedCheckpoint | None,
-    of_discovery: SavedCheckpoint | None,
-    retirement: RetirementRecord | None,
-) -> bool | None:
-    """Return whether a renamed collection was published under its `previous` name.
-
-    The other arguments are that name's records. Returns None while they haven't reached the rename.
-    """
-    if checkpoint is not None and checkpoint.stream_seq != NO_MESSAGE:
-        if not checkpoint.is_new_name:
-            return True
-    elif retirement is not None and previous in {*retirement.recent} - retirement.new_names:
-        return True
-    reached = checkpoint or of_discovery
-    return False if reached is not None and reached.position.token >= rename else None

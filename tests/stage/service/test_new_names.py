@@ -1,13 +1,13 @@
 """A rename onto a name that nobody has a copy of is a first watch, and obeys MONGO_SNAPSHOT."""
 
-from itertools import pairwise
-
 import pytest
 import trio
 from tests.fakes.values import ns
 from tests.fakes.virtual_time import virtual_time
 from tests.stage.process import World
 from tests.stage.service.health.running import codes, running
+
+from mnc.problems import Kind
 
 _SNAPSHOT = ["snapshotBegin", "read", "read", "read", "snapshotEnd"]
 
@@ -112,110 +112,109 @@ async def _pass(world, seconds):
         await trio.sleep(1)
 
 
-@pytest.mark.parametrize("names", [["purchases"], ["tmp_orders", "purchases"]])
+def _reports(instance):
+    problems = instance.service.probes.problems
+    return [it.sentence for it in problems if it.kind is Kind.CHANGES_UNCERTAIN]
+
+
 @pytest.mark.parametrize("when", ["later", "at once", "down", "down from the first insert"])
 @virtual_time
-async def test_a_published_collection_that_is_renamed_gets_a_snapshot(when, names):
+async def test_a_rename_from_a_watched_name_is_reported_until_its_snapshot(when):
+    """It may be a migration, or an archive whose documents would fill the stream."""
     world = World()
-
-    def rename():
-        for previous, name in pairwise(["orders", *names]):
-            world.source.rename(previous, name)
-
     async with running(world, "*"):
         if when != "down from the first insert":
             world.source.insert("orders", 3)
         await _pass(world, 0 if when == "at once" else 5)
         if not when.startswith("down"):
-            rename()
+            world.source.rename("orders", "purchases")
             await _pass(world, 10)
     if when == "down from the first insert":
         world.source.insert("orders", 3)
     if when.startswith("down"):
-        rename()
+        world.source.rename("orders", "purchases")
     async with running(world, "*") as instance:
+        await _pass(world, 10)
+        (report,) = _reports(instance)
+        assert report.startswith(f"{ns('purchases')} was renamed from {ns('orders')} at ")
+        assert "`mnc snapshot`" in report
+        assert "exclude it" in report
+        assert _published(world, "purchases") == ["rename"]
+        await world.checkpoints.requests().snapshot(ns("purchases"))
         await _pass(world, 10)
         assert codes(instance) == []
     assert _published(world, "purchases") == ["rename", *_SNAPSHOT]
 
 
 @virtual_time
-async def test_that_snapshot_follows_even_after_the_previous_name_was_retired():
+async def test_an_exclusion_ends_the_report_of_an_archive():
     world = World()
-    requests = world.checkpoints.requests()
-    async with running(world, "*"):
-        await _out(world)
-        await requests.pause(ns("backup"))
+    async with running(world, "*") as instance:
+        world.source.insert("orders", 3)
+        world.source.rename("orders", "orders_2026")
+        await _pass(world, 10)
+        assert codes(instance) == ["changes_uncertain"]
+    async with running(world, "*", "!orders_2026") as instance:
+        await _pass(world, 10)
+        assert codes(instance) == []
+
+
+@virtual_time
+async def test_a_collection_from_another_database_is_reported():
+    world = World()
+    async with running(world, "*") as instance:
+        world.source.insert("tmpLfwqw.renameCollection", 3)
+        world.source.rename("tmpLfwqw.renameCollection", "orders")
+        await _pass(world, 10)
+        (report,) = _reports(instance)
+        assert "was renamed from another database" in report
+    assert _published(world, "orders") == ["rename"]
+
+
+@virtual_time
+async def test_the_report_of_a_rename_hides_no_other_loss_of_its_kind():
+    """An exclusion or `mnc dismiss` would otherwise look like the remedy for skipped changes."""
+    world = World()
+    await world.store.losses.record(Kind.CHANGES_UNCERTAIN, ns("purchases"), since_s=1, until_s=2)
+    async with running(world, "*") as instance:
+        world.source.rename("orders", "purchases")
+        await _pass(world, 10)
+        assert sorted("was renamed from" in it for it in _reports(instance)) == [False, True]
+
+
+@pytest.mark.parametrize("snapshot", ["initial", "when_needed"])
+@virtual_time
+async def test_with_snapshots_a_rename_is_followed_by_its_documents(snapshot):
+    world = World()
+    async with running(world, "*", mongo_snapshot=snapshot) as instance:
         world.source.insert("orders", 3)
         await _pass(world, 10)
-        world.source.rename("orders", "backup")
-        await _pass(world, 90)
-        assert await world.store.load(ns("orders")) is None
-        await requests.resume(ns("backup"))
+        world.source.rename("orders", "purchases")
         await _pass(world, 10)
-    assert _published(world, "backup") == ["rename", "rename", *_SNAPSHOT]
+        assert codes(instance) == []
+    assert _published(world, "purchases") == ["rename", *_SNAPSHOT]
 
 
-@pytest.mark.parametrize("previous", ["excluded", "backup", "untouched"])
 @virtual_time
-async def test_a_rename_from_a_name_that_was_never_published_publishes_nothing(previous):
+async def test_a_rename_from_an_excluded_name_is_neither_published_nor_reported():
     world = World()
-    world.source.insert("untouched", 3)
-    async with running(world, "*", "!excluded") as instance:
-        world.source.insert("excluded", 3)
-        await _out(world)
-        world.source.rename(previous, "archive")
+    async with running(world, "*", "!payments") as instance:
+        world.source.insert("payments", 3)
+        world.source.rename("payments", "archive")
         await _pass(world, 10)
         assert codes(instance) == []
     assert _published(world, "archive") == ["rename"]
 
 
 @virtual_time
-async def test_two_new_names_that_are_swapped_do_not_wait_for_each_other():
-    world = World()
-    world.source.insert("a", 3)
-    world.source.insert("b", 3)
-    async with running(world, "*") as instance:
-        for previous, name in pairwise("acba"):
-            world.source.rename(previous, name)
-        await _pass(world, 10)
-        assert codes(instance) == []
-    assert [event.operation for event in world.stream.events] == ["rename"] * 6
-
-
-@virtual_time
-async def test_a_rename_from_a_paused_new_name_is_reported_until_that_name_is_resumed():
+async def test_a_paused_previous_name_does_not_hold_up_the_new_one():
     world = World()
     world.source.insert("orders", 3)
     async with running(world, "*") as instance:
         await world.checkpoints.requests().pause(ns("orders"))
         await _pass(world, 10)
-        world.source.write("orders", operation="update")
         world.source.rename("orders", "purchases")
-        await _pass(world, 60)
-        assert "was renamed from" in " ".join(instance.service.probes.readiness())
-        await world.checkpoints.requests().resume(ns("orders"))
-        await _pass(world, 60)
-    assert _published(world, "purchases") == ["rename", *_SNAPSHOT]
-
-
-@pytest.mark.parametrize(
-    "section",
-    [
-        {"mongo_pipeline": '[{"$set": {"fullDocument.password": null}}]'},
-        {"nats_payload": "field:status"},
-        {"mongo_watch_operations": ["delete"]},
-        {"match": "users*", "mongo_watch_operations": ["update", "rename"]},
-        {"nats_subject": "{stream}.{collection}.{operation}.{id}.private"},
-    ],
-)
-@virtual_time
-async def test_a_rename_that_escapes_a_section_is_reported_instead_of_published(section):
-    """The copy of the new name lacks its documents, but a snapshot would show the passwords."""
-    world, sections = World(), [{"match": "users"} | section]
-    async with running(world, "users", "*", collections=sections) as instance:
-        world.source.insert("users", 3)
-        world.source.rename("users", "users_old")
-        await _pass(world, 40)
-        assert codes(instance) == ["changes_uncertain"]
-    assert _published(world, "users_old") == ["rename"]
+        world.source.write("purchases", operation="update")
+        await _pass(world, 10)
+        assert len(_reports(instance)) == 1
+    assert _published(world, "purchases") == ["rename", "update"]
