@@ -249,6 +249,23 @@ async def test_a_set_stage_does_not_create_a_full_document_in_an_event_that_has_
     assert not [name for name in update if name.startswith(("_mncAbsent", "fullDocumentBefore"))]
 
 
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"fullDocument.source": "$ns.db", "fullDocumentBeforeChange.source": "$ns.db"},
+        {"fullDocument": {"$mergeObjects": ["$fullDocument", {"n": 1}]}},
+        {"fullDocumentBeforeChange": "$documentKey", "updateDescription.updatedFields.n": 1},
+    ],
+)
+async def test_no_stage_gives_a_delete_a_document(piped, fields):
+    """MONGO_QUERY would drop a delete whose invented pre-image doesn't match."""
+    mongo = piped({"$set": fields})
+    start = await mongo.source.current_token()
+    await _write(mongo, lambda users: (users.insert_one({}), users.delete_one({})))
+    _, delete = await read_after(mongo.source, ["users"], start, count=2)
+    assert not [name for name in delete if name.startswith(("fullDocument", "update", "_mnc"))]
+
+
 _UPDATED = "$updateDescription.updatedFields"
 _CITY = f"{_UPDATED}.city"
 _IN_OSLO = {"$match": {"fullDocument.to": "Oslo"}}

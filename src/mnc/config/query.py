@@ -7,12 +7,13 @@ the result must depend on nothing but fields that the query names. That rules ou
 
 import json
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from functools import cache
 from itertools import takewhile
 from typing import Final
 
-from mnc.config.aggregation_pipeline import parse_query
+from mnc.config.aggregation_pipeline import normalized, parse_query
+from mnc.config.expressions import EVERYTHING, read_by_expression, read_by_query
 
 NO_QUERY: Final = "{}"
 
@@ -30,7 +31,6 @@ _UNSUPPORTED: Final = {
         ("$rand", "$sampleRate", "$currentDate", "$$NOW", "$$CLUSTER_TIME", "$$USER_ROLES"),
         "a document could start or stop matching without being written",
     ),
-    **dict.fromkeys(("$$ROOT", "$$CURRENT"), "name the fields instead of the whole document"),
 }
 
 _FIELD_OPERATORS: Final = frozenset(
@@ -50,41 +50,41 @@ def check_query(text: str) -> str:
             "a key is empty, probably because an operator such as $ne was taken for a variable: "
             "write $$ne in a Compose file, and use single quotes in a shell or an env_file"
         )
-    queried_paths(text)
-    return json.dumps(json.loads(text), separators=(",", ":"), ensure_ascii=False)
+    _check_operators(parse_query(text))
+    return normalized(json.loads(text))
 
 
 @cache  # for each of hundreds of sections
 def queried_paths(text: str) -> tuple[str, ...]:
-    """Return the fields that a query reads. Raises ValueError for an unsupported operator.
+    """Return the fields that a checked query reads.
 
     A path ends before an array index, because other elements can affect that position.
     """
     paths = set()
-    for path in _in_query(parse_query(text)):
+    for path in read_by_query(parse_query(text)):
         first, *others = path.split(".")
         paths.add(".".join([first, *takewhile(lambda it: not it.isdecimal(), others)]))
     return tuple(sorted(paths))
 
 
-def _in_query(query: Mapping[str, object]) -> Iterator[str]:
+def _check_operators(query: Mapping[str, object]) -> None:
     for name, value in query.items():
         match name, value:
             case "$and" | "$or" | "$nor", list(parts) if all(isinstance(it, dict) for it in parts):
-                yield from (path for part in parts for path in _in_query(part))
+                for part in parts:
+                    _check_operators(part)
             case "$and" | "$or" | "$nor", _:
                 raise ValueError(f"{name} needs an array of queries")
             case "$expr", _:
-                yield from _in_expression(value)
+                _check_expression(value)
             case "$jsonSchema", _:
-                yield from _in_schema(value)
+                _check_schema(value)
             case "$comment", _:
                 pass
             case _ if name.startswith("$"):
                 raise _unsupported(name)
             case _:
                 _check_condition(value)
-                yield name
 
 
 def _check_condition(condition: object) -> None:
@@ -94,50 +94,42 @@ def _check_condition(condition: object) -> None:
             raise _unsupported(name)
 
 
-def _in_expression(expression: object) -> Iterator[str]:
+def _check_expression(expression: object) -> None:
     match expression:
+        case "$$ROOT" | "$$CURRENT":
+            raise ValueError(
+                f"{expression} is not supported: name the fields instead of the whole document"
+            )
         case str(text) if text.startswith("$$"):
-            variable, _, path = text.partition(".")
-            if path and variable in {"$$ROOT", "$$CURRENT"}:
-                yield path
-            elif variable in _UNSUPPORTED:
+            variable = text.partition(".")[0]
+            if variable in _UNSUPPORTED:
                 raise _unsupported(variable)
-        case str(text) if text.startswith("$"):
-            yield text[1:]
         case list(items):
-            yield from (path for item in items for path in _in_expression(item))
+            for item in items:
+                _check_expression(item)
         case {"$literal": _}:
             pass
-        case {"$getField": {"input": _} as arguments}:
-            yield from _in_expression(arguments)
-        case {"$getField": str(name)} if not name.startswith("$"):
-            yield name
-        case {"$getField": _}:
-            raise ValueError(
-                "$getField is only supported with an `input` argument or with a literal field name"
-            )
         case dict(fields):
             for name, value in fields.items():
                 if name in _UNSUPPORTED:
                     raise _unsupported(name)
-                yield from _in_expression(value)
+                _check_expression(value)
+            if "$getField" in fields and EVERYTHING in read_by_expression(fields):
+                raise ValueError(
+                    "$getField is only supported with an `input` argument or with a literal field "
+                    "name"
+                )
 
 
-def _in_schema(schema: object) -> Iterator[str]:
+def _check_schema(schema: object) -> None:
     if not isinstance(schema, dict):
         raise ValueError("$jsonSchema needs an object")  # noqa: TRY004
     for keyword, value in schema.items():
-        match keyword, value:
-            case "required" | "properties", list(names) | dict(names):
-                yield from map(str, names)
-            case "allOf" | "anyOf" | "oneOf", list(parts):
-                yield from (path for part in parts for path in _in_schema(part))
-            case "not", _:
-                yield from _in_schema(value)
-            case "bsonType" | "type" | "title" | "description", _:
-                pass
-            case _:
-                raise ValueError(f"$jsonSchema with {keyword} at its top level is not supported")
+        if EVERYTHING in read_by_query({"$jsonSchema": {keyword: value}}):
+            raise ValueError(
+                f"$jsonSchema with {keyword} at its top level is not supported, because it tests "
+                "the whole document"
+            )
 
 
 def _unsupported(operator: str) -> ValueError:

@@ -1,5 +1,6 @@
 """The inputs of both phases of a start. Everything else has to be asked for; see `questions`."""
 
+from collections.abc import Set as AbstractSet
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -58,6 +59,9 @@ class Policy:
     filter_digest: str | None = None
     """A digest of the query and the update filter, which begins with FILTER_DIGEST. None without
     these settings, or unless a snapshot has to follow when they change."""
+    equivalent_filters: AbstractSet[str] | None = None
+    """The values of `Origin.filters` that publish the same documents as the present settings. None
+    if they aren't known."""
     hiding: Hiding = UNKNOWN_HIDING
     searched_in: str | None = None
     """The database whose discovery may retire the collection; None if the settings list the

@@ -4,7 +4,7 @@ A crash may end a plan after any step. Each step says why the next start is stil
 """
 
 from dataclasses import dataclass
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 from mnc.errors import MncError
 from mnc.model import ResumeToken, StreamSeq
@@ -231,8 +231,10 @@ class ReportLostSnapshot:
 
 
 @dataclass(frozen=True)
-class ReportOtherHiding:
-    """Other fields are hidden now, and no snapshot updates the documents that consumers have."""
+class AdviseSnapshot:
+    """Settings have changed, and no snapshot updates the documents that consumers have."""
+
+    changed: Literal["hiding", "filters"]
 
 
 @dataclass(frozen=True)
@@ -276,7 +278,7 @@ Report = (
     | ReportLostRewind
     | ReportOutcome
     | ReportLostSnapshot
-    | ReportOtherHiding
+    | AdviseSnapshot
     | ReportAdoption
     | ReportMarkerElsewhere
     | ReportUnknownRetirement

@@ -82,6 +82,40 @@ async def test_otherwise_the_log_advises_a_snapshot_once():
     assert "mnc snapshot" in advice["remedy"]
 
 
+_QUERY = {"mongo_query": '{"optedOut": false}'}
+_MATCH = {"mongo_pipeline": '[{"$match": {"documentKey._id": {"$ne": 0}}}]'}
+_WHEN_NEEDED = {"mongo_snapshot": "when_needed"}
+_OUTBOX = {"mongo_watch_operations": "insert"}
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "is_advised"),
+    [
+        ({}, _QUERY, True),
+        (_QUERY, {}, True),
+        ({}, {"mongo_ignore_updates_of": "seen"}, True),
+        ({"mongo_watch_operations": "insert,update"}, {}, True),
+        (_WHEN_NEEDED, _WHEN_NEEDED | _MATCH, True),
+        (_WHEN_NEEDED, _WHEN_NEEDED | _QUERY, False),
+        (_QUERY, _QUERY, False),
+        ({}, {"mongo_full_document": "off"}, False),
+        (_OUTBOX, _OUTBOX | _QUERY, False),
+    ],
+)
+@virtual_time
+async def test_a_changed_filter_takes_a_snapshot_or_advises_one(before, after, is_advised):
+    """Otherwise, copies would silently keep the documents that the filter is meant to remove."""
+    world = World()
+    with capture_logs() as log:
+        for settings in (before, after, after):
+            async with running(world, **settings):
+                await trio.sleep(10)
+                world.write("users")
+                await trio.sleep(10)
+    advice = [line["reason"] for line in log if line["event"] == "snapshot.advised"]
+    assert ["previous filters" in reason for reason in advice] == [True] * is_advised
+
+
 @virtual_time
 async def test_only_the_collection_where_two_sections_meet_stops_and_it_skips_no_change():
     world, hiding = World(), {"match": "*_eu", "mongo_exclude_fields": "ssn"}

@@ -9,7 +9,8 @@ from mnc.config.collection import Shapes
 from mnc.config.digests import differing, setting_digests
 from mnc.encode.event import EventUnencodableError
 from mnc.errors import RestartNeededError
-from mnc.lane.settings import LaneSettings, _settings_digest, filter_digest
+from mnc.lane.digests import bucket_digest, filter_digest, origin_digest
+from mnc.lane.settings import LaneSettings
 from mnc.model import ClusterTime, Namespace
 from mnc.nats.connection.session import NatsSession
 
@@ -163,7 +164,7 @@ _OTHER_VALUES = {
 def test_the_digests_depend_on_a_setting_exactly_as_it_declares(name):
     """A bucket would keep outdated documents if a new setting were missing from its digest."""
     usual, other = _settings(), _settings(**{name.upper(): _OTHER_VALUES[name.upper()]})
-    stored = {_settings_digest(each, key=None) for each in (usual, other)}
+    stored = {bucket_digest(each, key=None) for each in (usual, other)}
     compared = differing(*(setting_digests(each, watched=["users"]) for each in (usual, other)))
     shapes = CollectionSettings.shapes(name)
     assert (len(stored) == 2) is (shapes is Shapes.DOCUMENTS)
@@ -180,7 +181,18 @@ def test_the_digests_are_those_of_earlier_releases():
         MONGO_QUERY='{"paid": true}',
         MONGO_IGNORE_UPDATES_OF="seenAt",
     )
-    assert _settings_digest(settings, key=settings.mongo_mask_key) == "78e489e84188"
+    assert bucket_digest(settings, key=settings.mongo_mask_key) == "78e489e84188"
     assert filter_digest(settings) == "filter:9048daf35bcd"
+    assert origin_digest(settings) == "27b0d4b53e97"
     compared = setting_digests(settings, watched=["users"])
     assert (compared["MONGO_INCLUDE_FIELDS"], compared["NATS_SUBJECT"]) == ("d1a67a6c", "24f8f5f7")
+
+
+def test_the_sources_of_a_watched_field_are_not_part_of_the_digests():
+    """The last release didn't watch them, and an upgrade must not take a snapshot."""
+    settings = _settings(
+        MONGO_SNAPSHOT="when_needed",
+        MONGO_WATCH_UPDATES_OF="zone",
+        MONGO_PIPELINE='[{"$set": {"fullDocument.zone": "$fullDocument.region"}}]',
+    )
+    assert filter_digest(settings) == "filter:5bae81172ddd"

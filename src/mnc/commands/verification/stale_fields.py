@@ -4,7 +4,8 @@ from functools import lru_cache
 from typing import Final
 
 from mnc.config import CollectionSettings
-from mnc.config.collection import is_within, split_mask
+from mnc.config.collection import split_mask
+from mnc.config.paths import is_within
 from mnc.support.json_text import from_json, to_json
 
 _CACHED_PATHS: Final = 4096
