@@ -8,4 +8,5 @@
 | `json_text` | JSON encoding and decoding |
 | `name_lookup` | host names, with a deadline |
 | `runtime_tuning` | the allocator, the garbage collector and imports |
+| `supported_servers` | the oldest supported versions of MongoDB and nats-server |
 """

@@ -1,6 +1,7 @@
 """Finding, installing and starting the embedded servers, and reporting why a start failed."""
 
 import os
+import socket
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
@@ -10,6 +11,7 @@ from pathlib import Path
 import pytest
 from tests.injection.processes import freeze
 from tests.support.servers import mongodb_program
+from tests.support.soak import NIGHTLY
 
 from mnc.commands.embedded import programs
 from mnc.commands.embedded.programs import ServerNotFoundError, find_mongod, find_nats_server
@@ -85,6 +87,32 @@ def test_a_missing_server_binary_suggests_the_embedded_extra_or_a_manual_install
     assert f"install {name}" in missing.value.remedy
 
 
+def _put_on_path(name, version, folder, monkeypatch):
+    """Make PATH have only a program that shows its version like the server `name`."""
+    shown = {"mongod": f"db version v{version}", "nats-server": f"nats-server: v{version}"}
+    program = folder / name
+    program.write_text(f"#!/bin/sh\necho '{shown[name]}'")
+    program.chmod(0o755)
+    monkeypatch.setenv("PATH", str(folder))
+    return program
+
+
+@pytest.mark.parametrize(
+    ("name", "old", "oldest"), [("mongod", "5.0.3", "6.0.0"), ("nats-server", "2.9.10", "2.10.0")]
+)
+def test_only_a_supported_server_on_path_takes_precedence(
+    tmp_path, monkeypatch, capsys, *, name, old, oldest
+):
+    """Debian 12 installs nats-server 2.9.10."""
+    monkeypatch.setenv("PATH", "")
+    own = _FIND[name]()
+    program = _put_on_path(name, old, tmp_path, monkeypatch)
+    assert _FIND[name]() == own
+    assert f"{old} isn't supported" in capsys.readouterr().err
+    _put_on_path(name, oldest, tmp_path, monkeypatch)
+    assert _FIND[name]() == program
+
+
 _FAKE_MICROMAMBA = """#!/bin/sh
 echo called >>"$CALLS"
 while [ "$1" != --prefix ]; do shift; done
@@ -156,3 +184,32 @@ def test_an_offline_mongodb_installation_fails_and_suggests_a_workaround(
     with pytest.raises(ServerNotFoundError, match="put it on PATH"):
         programs.install()
     assert "connect" in capfd.readouterr().err
+
+
+@pytest.mark.parametrize(
+    "path",
+    [pytest.param("", id="py-rattler"), pytest.param(os.environ["PATH"], id="PATH", marks=NIGHTLY)],
+)
+def test_the_installation_ends_behind_a_proxy_that_never_answers(environment, monkeypatch, path):
+    monkeypatch.setenv("PATH", path)
+    for cache in ("RATTLER_CACHE_DIR", "MAMBA_ROOT_PREFIX"):
+        monkeypatch.setenv(cache, str(environment / "cache"))
+    with socket.create_server(("127.0.0.1", 0)) as proxy:
+        for name in ("HTTPS_PROXY", "https_proxy"):
+            monkeypatch.setenv(name, f"http://127.0.0.1:{proxy.getsockname()[1]}")
+        with pytest.raises(ServerNotFoundError, match="check HTTPS_PROXY"):
+            programs.install()
+
+
+def test_a_download_that_stalls_is_ended(environment, monkeypatch):
+    (environment / "bin" / "micromamba").write_text("#!/bin/sh\nexec sleep 600")
+    monkeypatch.setattr(programs, "_INSTALL_TIMEOUT_S", 0.1)
+    with pytest.raises(ServerNotFoundError, match="the download hasn't ended"):
+        programs.install()
+
+
+def test_alpine_is_told_to_use_glibc_before_any_download(environment, monkeypatch):
+    monkeypatch.setattr(programs.platform, "libc_ver", lambda: ("", ""))
+    with pytest.raises(ServerNotFoundError, match="use an image with glibc"):
+        programs.install()
+    assert not (environment / "calls").exists()

@@ -5,6 +5,7 @@ import io
 import os
 import sys
 from collections.abc import Sequence
+from importlib.util import find_spec
 
 import click
 
@@ -46,6 +47,9 @@ _GROUPS = {
 }
 _COMMANDS = [name for group in _GROUPS.values() for name in group]
 
+_NEED_UNIX = {"up", "serve"}
+"""These commands lock files or handle SIGHUP. A system without the module `fcntl` has neither."""
+
 _FIRST_STEPS = [
     ("mnc up --demo", "try it out; needs no settings or servers"),
     ("mnc serve --help", "list all settings"),
@@ -64,6 +68,10 @@ EXIT_CODES = [
 ]
 
 
+class UnsupportedSystemError(MncError, kind="unsupported_system"):
+    """A command can't run on this operating system."""
+
+
 class _Commands(click.Group):
     """A group whose commands are in modules of this package."""
 
@@ -73,6 +81,11 @@ class _Commands(click.Group):
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:  # noqa: ARG002 click's signature
         if cmd_name not in _COMMANDS:
             return None
+        if cmd_name in _NEED_UNIX and find_spec("fcntl") is None:
+            raise UnsupportedSystemError(
+                f"`mnc {cmd_name}` needs Linux or macOS",
+                remedy="on Windows, run it in WSL 2, or in a Linux container",
+            )
         name = cmd_name.replace("-", "_")
         module = "pause" if name == "resume" else name
         command: click.Command = getattr(

@@ -92,6 +92,9 @@ def _acquire(lock: int, path: Path) -> None:
 _INCOMPATIBLE_FCV = re.compile(r'featureCompatibilityVersion\\", version: \\"(\d+\.\d+)')
 """Matches mongod's log line about data that it can't open, and captures the data's FCV."""
 
+_CONFIRMS_FCV = (7, 0)
+"""The first release that demands `confirm` to raise the FCV. Earlier ones reject that option."""
+
 
 class UpgradeError(MncError, kind="mongodb_upgrade"):
     """MongoDB can't open the data in a folder. The data is left unchanged."""
@@ -137,6 +140,10 @@ def _upgrade_to_previous_release(program: Path, data_dir: Path, data: str, *, po
     version = subprocess.check_output([program, "--version"], text=True)  # noqa: S603 - it is mongod
     release = _release(version.partition("version v")[2])
     earlier = [it for it in RELEASES if _sort_key(it) < _sort_key(release)]
+    if not earlier and _sort_key(data) < _sort_key(release):
+        raise UpgradeError(
+            data_dir, f"{data}, which is too old to be upgraded", remedy="remove it with --reset"
+        )
     if not earlier or _sort_key(data) > _sort_key(release):
         raise UpgradeError(
             data_dir,
@@ -166,7 +173,10 @@ def _raise_fcv(server: MongodProcess) -> tuple[str, str]:
         fcv = run("getParameter", featureCompatibilityVersion=1)["featureCompatibilityVersion"]
         release = _release(run("buildInfo")["version"])
         if fcv != {"version": release}:  # an interrupted upgrade leaves additional fields
-            run("setFeatureCompatibilityVersion", release, confirm=True)
+            options: dict[str, Any] = {}
+            if _sort_key(release) >= _CONFIRMS_FCV:
+                options["confirm"] = True
+            run("setFeatureCompatibilityVersion", release, **options)
     return fcv["version"], release
 
 

@@ -11,7 +11,7 @@ from typing import Final
 
 from mnc.errors import NatsError
 from mnc.nats.config.permissions import STREAM_LIST
-from mnc.nats.config.stream_info import ClusterInfo, StreamInfo
+from mnc.nats.config.stream_info import ClusterInfo, StreamInfo, unsupported_server
 from mnc.nats.config.topology import Holder, Topology, topology_of
 from mnc.nats.connection.optional_requests import OptionalRequest
 from mnc.nats.connection.session import NatsSession
@@ -19,6 +19,7 @@ from mnc.nats.connection.stream_api import list_streams
 from mnc.nats.setup.publishing_mode import parse_version, versions_in
 from mnc.nats.setup.server_versions import ask_versions
 from mnc.nats.setup.stream_plan import StreamFacts, WantedStream, plan_stream
+from mnc.support.supported_servers import NATS_SERVER
 
 _PROVEN: Final = {Topology.STANDALONE, Topology.CLUSTERED}
 
@@ -31,7 +32,17 @@ class Survey:
         self._listing = OptionalRequest()
 
     async def facts(self, info: StreamInfo | None, wanted: WantedStream) -> StreamFacts:
-        """Return the facts about a stream; `info` is None if the stream doesn't exist."""
+        """Return the facts about a stream; `info` is None if the stream doesn't exist.
+
+        Raises NatsRefusedError if the stream would be created on an unsupported server.
+        """
+        facts = await self._facts(info, wanted)
+        oldest = min(filter(None, facts.versions), default=None)
+        if info is None and oldest is not None and not NATS_SERVER.is_met_by(oldest):
+            raise unsupported_server(oldest)
+        return facts
+
+    async def _facts(self, info: StreamInfo | None, wanted: WantedStream) -> StreamFacts:
         topology = await self.topology(info)
         version = None
         if info is not None:

@@ -54,7 +54,7 @@ def _of_tokens(info, **settings):
     ("finding", "level", "said"),
     [
         (findings.version((6, 0, 0)), "ok", "6.0.0"),
-        (findings.version((5, 0, 26)), "warning", "5.0.26"),
+        (findings.version((5, 0, 26)), "problem", "5.0.26 isn't supported"),
         (findings.version(None), "unknown", "lacks the privilege"),
         (findings.topology(_PRIMARY), "ok", "the primary of replica set rs"),
         (findings.topology({"msg": "isdbgrid"}), "ok", "sharded"),

@@ -273,3 +273,10 @@ def test_mnc_serve_does_not_import_the_rich_library():
         "finally: assert 'mnc.service' in sys.modules and 'rich' not in sys.modules"
     )
     subprocess.run([sys.executable, "-c", script], check=True, capture_output=True)
+
+
+@pytest.mark.parametrize("command", ["up", "serve"])
+def test_windows_is_told_where_to_run_the_service(command, monkeypatch, capsys):
+    monkeypatch.setitem(sys.modules, "fcntl", None)
+    assert run([command]) == 1
+    assert "run it in WSL 2" in capsys.readouterr().err

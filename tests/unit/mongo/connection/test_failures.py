@@ -300,7 +300,7 @@ _UNTRUSTED = f"{_TLS}[SSL: CERTIFICATE_VERIFY_FAILED] certificate verify failed:
         ("The DNS query name does not exist: _mongodb._tcp.db.", "no SRV record", "mongodb://"),
         ("The resolution lifetime expired after 3.1 seconds", "DNS doesn't answer", "name servers"),
         ("All nameservers failed to answer the query", "DNS doesn't answer", "name servers"),
-        ("Server at db:27017 reports wire version 6, but this version", "too old", "6.0"),
+        ("Server at db:27017 reports wire version 6, but this version", "older than", "6.0"),
         ("No servers found yet", "no MongoDB server", "check the address"),
     ],
 )
@@ -349,3 +349,12 @@ def test_the_refusal_of_a_shard_names_mongos_instead_of_a_privilege(translate):
     error = translate(OperationFailure(text, 13))
     assert "mongos" in error.remedy
     assert not error.is_transient
+
+
+def test_a_server_that_lacks_an_option_of_change_streams_is_called_too_old():
+    """MongoDB 5.0 uses the code of an unreadable oplog entry, whose remedy skips changes."""
+    text = "BSON field '$changeStream.showExpandedEvents' is an unknown field."
+    error = OperationFailure(text, 40415, {"errmsg": text, "codeName": "Location40415"})
+    assert pipeline_error(error, opening=True) is None
+    assert isinstance(source_error(error), SourceRefusedError)
+    assert "upgrade to MongoDB 6.0" in str(source_error(error))

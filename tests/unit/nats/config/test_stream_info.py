@@ -3,6 +3,7 @@
 import pytest
 from tests.fakes.stream_info import config_with, info_with, reply_with
 
+from mnc.errors import NatsRefusedError
 from mnc.nats.config.stream_config import BATCH_FLAGS
 from mnc.nats.config.stream_info import ClusterInfo, Source, StreamInfo
 
@@ -142,3 +143,11 @@ def test_cluster_info_shows_whether_there_is_a_leader_and_whether_it_sent_the_re
     """
     cluster = ClusterInfo.in_reply(reply)
     assert (cluster.is_leaderless, cluster.is_from_leader) == (is_leaderless, is_from_leader)
+
+
+def test_a_stream_on_a_server_before_2_10_is_rejected():
+    """Behind a leaf node, only the absence of the server's time shows the version."""
+    reply = reply_with()
+    del reply["ts"]
+    with pytest.raises(NatsRefusedError, match=r"upgrade to nats-server 2\.10"):
+        StreamInfo.of(reply)
