@@ -309,8 +309,8 @@ class Kind(Enum):
         "start or fix the consumer's service, and then run `mnc rewind` for its collections, with "
         "the start of the loss as --to; alternatively, run `mnc snapshot`, which doesn't "
         "republish deletes, or `mnc dismiss` to accept the loss; a rewind or a snapshot also "
-        "reaches the collections' other consumers; `mnc workers remove` deletes an abandoned "
-        "consumer",
+        "reaches the collections' other consumers; the first snapshot after a lost stream doesn't "
+        "end this loss; `mnc workers remove` deletes an abandoned consumer",
         _CONSUMERS,
         repair=Repair.SNAPSHOT | Repair.REWIND,
     )
