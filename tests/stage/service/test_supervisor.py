@@ -61,6 +61,15 @@ async def test_a_lane_is_capturing_only_once_its_change_stream_is_open():
 
 
 @virtual_time
+async def test_a_shutdown_right_after_the_start_waits_for_no_timer():
+    """The test kits restart the connector for each test."""
+    async with Process(World(), "users"):
+        await trio.sleep(0.1)
+        stopped_at = trio.current_time()
+    assert trio.current_time() - stopped_at < 0.1
+
+
+@virtual_time
 async def test_a_restarting_lane_still_reports_the_error_that_stopped_it():
     """After its backoff, the lane is in the state `Starting`, with the previous error attached."""
     world = World()
