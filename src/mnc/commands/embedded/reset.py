@@ -18,9 +18,12 @@ from mnc.workers.requests import with_receivers
 
 _OWN_DATABASES: Final = {"admin", "config", "local"}
 
-_STOPPING_S: Final = 0.25
-"""How long NATS may still have the pull request of a worker that was just stopped."""
-_OBSERVED_S: Final = 0.1
+_GLANCE_S: Final = 0.05
+"""How long every reset looks for workers: two listings, because a worker may be between pulls."""
+_SILENCE_S: Final = 0.25
+"""How long a worker that was seen must have no pull to count as stopped."""
+_STOPPING_S: Final = 2.0
+"""How long a worker may take to stop. After a test's timeout, its stop begins with the reset."""
 
 
 class WorkerRunningError(MncError, kind="worker_running"):
@@ -33,13 +36,15 @@ async def check_workers_stopped(session: NatsSession) -> None:
     Such a worker takes seconds to create its consumers again. Until then, a wait for all workers
     wouldn't know of it, so a test that expects no call would pass whatever the handler does.
     """
-    if await _running_workers(session):
-        await trio.sleep(_STOPPING_S)
-        if names := await _running_workers(session):
+    deadline = trio.current_time() + _STOPPING_S
+    names = await _running_workers(session, observed_s=_GLANCE_S)
+    while names:
+        if trio.current_time() >= deadline:
             raise WorkerRunningError(
                 f"a reset deletes all consumers, but these workers still run: {', '.join(names)}",
                 remedy="start the workers in each test, and stop them at its end",
             )
+        names = await _running_workers(session, observed_s=_SILENCE_S)
 
 
 async def reset_servers(settings: Settings, session: NatsSession) -> None:
@@ -58,10 +63,10 @@ async def _own_streams(session: NatsSession) -> list[StreamApi]:
     return [StreamApi(session, stream=it.name) for it in configs if is_created_by_mnc(it)]
 
 
-async def _running_workers(session: NatsSession) -> list[str]:
+async def _running_workers(session: NatsSession, *, observed_s: float) -> list[str]:
     names = set[str]()
     for stream in await _own_streams(session):
-        consumers = await with_receivers(stream, observed_s=_OBSERVED_S)
+        consumers = await with_receivers(stream, observed_s=observed_s)
         names |= {worker_name(it) for it in consumers if is_worker(it)}
     return sorted(names)
 
