@@ -10,6 +10,7 @@ executed in the order of their arrival, on the next access by a driver or a test
 
 import heapq
 from collections.abc import Callable, Mapping
+from contextlib import nullcontext
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from functools import lru_cache, partial
@@ -20,8 +21,8 @@ from types import SimpleNamespace
 import bson
 import trio
 from bson import MaxKey, Timestamp
-from pymongo import DeleteOne
-from pymongo.errors import BulkWriteError, PyMongoError
+from pymongo import DeleteOne, ReturnDocument
+from pymongo.errors import BulkWriteError, OperationFailure, PyMongoError
 from tests.fakes.faults import Script, one_millisecond
 from tests.fakes.source import FakeSource
 from tests.fakes.values import DATABASE
@@ -251,6 +252,10 @@ class FakeCheckpointCollection:
                         _set(document, path, value)
                     case "$setOnInsert":
                         pass
+                    case "$currentDate" if value == {"$type": "timestamp"}:
+                        self.source.tick()
+                        now = self.source.now
+                        _set(document, path, Timestamp(now.seconds, now.increment))
                     case "$currentDate":
                         _set(document, path, self.now())
                     case "$unset":
@@ -262,6 +267,12 @@ class FakeCheckpointCollection:
             self._saved.append(self._documents[_key(document)])
         self._note_change()
         return SimpleNamespace(matched_count=0 if is_new else 1)
+
+    def find_one_and_update(self, query, update, *, upsert, return_document, session):
+        del session  # every read sees every write
+        assert return_document is ReturnDocument.AFTER
+        self.update_one(query, update, upsert=upsert)
+        return next(iter(self._find(query)), None)
 
     def delete_one(self, query):
         for found in self._find(query)[:1]:
@@ -350,6 +361,12 @@ class _OtherCollections:
     def __getitem__(self, _):
         return _Database(self._checkpoints)
 
+    def get_database(self, name, **_):
+        return self[name]
+
+    def start_session(self, **_):
+        return nullcontext(SimpleNamespace(client=self))
+
     @property
     def admin(self):
         now = datetime.fromtimestamp(self._source.now.seconds, UTC).replace(tzinfo=None)
@@ -371,9 +388,11 @@ class _Database:
     def list_collections(self, **_):
         return [{"name": it, "type": "collection"} for it in self._source.collections()]
 
-    def command(self, explain, **_):
-        """Accept any `explain` command, so every query counts as valid."""
-        assert "explain" in explain
+    def command(self, command, *_, **__):
+        """Accept any `explain` command, so every query counts as valid. Deny an aggregation."""
+        if command == "aggregate":
+            raise OperationFailure("not authorized", code=13)
+        assert "explain" in command
 
 
 def _key(document):

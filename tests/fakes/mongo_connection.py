@@ -13,7 +13,7 @@ from mnc.mongo.connection.failures import MEMBER_STALLED
 class FakeMongoConnection:
     """See `MongoConnection`. The replica set is healthy whenever it can be reached."""
 
-    is_majority_missing = is_shard_member = False
+    is_majority_missing = is_shard_member = is_sharded = False
     named_servers = ("0a1b2c3d",)
     replica_set = SimpleNamespace(warnings=tuple)
     ask_source = MongoConnection.ask_source

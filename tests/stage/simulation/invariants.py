@@ -51,8 +51,7 @@ def snapshots_are_complete(world):
     """A snapshot has each document once. Only a loss of messages may make it start over."""
     events = _by_collection(world.stream.history, "cs")
     for name, requests in world.snapshots.items():
-        subjects = (it.subject.partition(".read.") for it in events[name])
-        counts = Counter(int(key) for _, is_read, key in subjects if is_read)
+        counts = Counter(_read_ids(events[name]))
         # A later request may only have set the rate of the snapshot in progress.
         if missing := requests[0] - counts.keys():
             yield f"the snapshot of {name} lacks {len(missing)} documents"
@@ -81,6 +80,26 @@ def checkpoints_skip_nothing(world, checkpoints):
         waiting = {*world.source.tokens(name)} - {_token(it.payload) for it in events[name]}
         if waiting and min(waiting) <= checkpoint.position.token:
             yield f"the checkpoint of {name} is ahead of an unpublished change"
+
+
+def a_wait_is_never_early(world, committed, requested, handled):
+    """When `mnc wait` returns, everything from before its start is published and handled.
+
+    By collection, `committed` has the tokens of those changes, and `requested` the ids that a
+    snapshot must have. `handled` has the consumer's messages. A wait doesn't cover the repair of a
+    stream that has lost messages, so those count as published, and the consumer is exempt then.
+    """
+    reached = {"published": [*world.stream.history, *world.lost]}
+    if not world.lost:
+        reached["handled"] = handled
+    for stage, messages in reached.items():
+        events = _by_collection(messages, "cs")
+        for name, tokens in committed.items():
+            if missing := {*tokens} - {_token(it.payload) for it in events[name]}:
+                yield f"a wait has returned before {len(missing)} changes of {name} were {stage}"
+        for name, ids in requested.items():
+            if ids - {*_read_ids(events[name])}:
+                yield f"a wait has returned before the snapshot of {name} was {stage}"
 
 
 def checkpoints_advance(world, checkpoints):
@@ -122,6 +141,11 @@ def nothing_is_unexpected(logs):
 def _describe(message):
     """Name a message with the time at which the trace shows its cause."""
     return f"message {message.stream_seq} at {message.stored_at_s - BEGIN_S:.3f}"
+
+
+def _read_ids(events):
+    subjects = (it.subject.partition(".read.") for it in events)
+    return [int(key) for _, is_read, key in subjects if is_read]
 
 
 def _by_collection(messages, first_token):

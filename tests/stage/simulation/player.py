@@ -12,6 +12,7 @@ from tests.fakes.values import ns
 from tests.fakes.virtual_time import run_in_virtual_time, unix_time
 from tests.stage.simulation import invariants
 from tests.stage.simulation.freezer import PROCESS
+from tests.stage.simulation.waits import check_wait
 from tests.stage.simulation.world import BUSY, QUIET, World
 from trio_util import run_and_cancelling
 
@@ -91,7 +92,10 @@ async def _play(setup, steps, logs, note):
         while world.paused:
             await world.requests.resume(ns(world.paused.pop()))
         world.write(*BUSY, *QUIET)
-        await trio.sleep(25)  # for two snapshots that a pause has held up
+        ends_at = trio.current_time() + 25  # for two snapshots that a pause has held up
+        if error := await check_wait(world, timeout_s=60):
+            found.append(f"a wait fails after all faults have ended: {error}")
+        await trio.sleep_until(ends_at)
         found += invariants.snapshots_are_complete(world)
         found += invariants.exactly_once_and_in_order(world)
         found += invariants.markers_never_go_back(world)

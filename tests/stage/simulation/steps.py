@@ -11,9 +11,11 @@ would rarely hit them.
 import random
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 
 import trio
 from tests.fakes.values import ns
+from tests.stage.simulation.waits import check_wait
 from tests.stage.simulation.world import (
     BUSY,
     COLLECTIONS,
@@ -115,6 +117,16 @@ class Snapshot(_Step):
         with suppress(CheckpointError):  # MongoDB is down
             if await world.requests.snapshot(ns(self.collection), documents_per_s=2):
                 world.snapshots[self.collection].append(ids)
+
+
+@dataclass(frozen=True)
+class Wait(_Step):
+    """Run `mnc wait` during the next steps. It may time out, but must not return early."""
+
+    timeout_s: float
+
+    async def play(self, world, faults):
+        faults.start_soon(partial(check_wait, world, timeout_s=self.timeout_s))
 
 
 @dataclass(frozen=True)
@@ -343,6 +355,8 @@ def generate(seed):
             steps += deploy_with(_fault, rng)
         else:
             steps += [_routine(rng), _fault(rng, [rng.randrange(SIZE), "leader", *MOMENTS])]
+        if rng.random() < 0.3:
+            steps.append(Wait(timeout_s=30))
         steps.append(Sleep(rng.choice([0, 0.01, 0.3, 1.5, 4, 12, 25])))
     return setup, steps
 

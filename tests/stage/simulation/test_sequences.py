@@ -27,8 +27,10 @@ from tests.stage.simulation.steps import (
     Stall,
     Stop,
     TrimOplog,
+    Wait,
     Write,
 )
+from tests.stage.simulation.waits import RETURNED
 from tests.stage.simulation.world import BUSY, Setup
 from tests.support.soak import seeds
 
@@ -94,6 +96,14 @@ _SEQUENCES = {
         [Sleep(100), TrimOplog(45), Kill(0, 1), Kill(1, 1), Kill(2, 1)],
     ),
     "one of an instance's change streams lags": (Setup(assignment="leader"), [Lag(60, "bare_3")]),
+    "waits span a lag, a snapshot, a new tenant and a failover": (
+        Setup(),
+        [
+            *(Lag(10, "bare_3"), Wait(60), Sleep(30)),
+            *(Snapshot("busy_0"), Wait(60), Sleep(4), Kill("busy_0", 2), Sleep(25)),
+            *(Freeze("leader", 7), Write("tenant_0"), Wait(60)),
+        ],
+    ),
     "the stream loses the event of a quiet collection": (
         Setup(max_age_s=0),
         [Sleep(3), Write("quiet_0"), Sleep(0.1), LoseMessages(2)],
@@ -117,6 +127,7 @@ def test_a_simulated_cluster_keeps_its_invariants_in_known_race_conditions(setup
 
     assert play(setup, steps, note=note) == []
     assert MISSED not in notes
+    assert notes.count(RETURNED) == 1 + sum(isinstance(it, Wait) for it in steps)
 
 
 @virtual_time
