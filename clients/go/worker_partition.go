@@ -28,6 +28,7 @@ const (
 	maxAbsences         = 8
 	handoverNoteTimeout = 2 * time.Second
 	farewellTimeout     = 8 * time.Second
+	shortestPullWait    = 40 * time.Millisecond
 )
 
 // partition is one replica's side of one consumer.
@@ -35,6 +36,7 @@ type partition struct {
 	*replica
 	consumer                *durable
 	renewInterval, pullWait time.Duration
+	beganAt                 time.Time
 	pullAlarm, ackAlarm     alarm
 	answering               sync.WaitGroup // the goroutines that acknowledge and recall
 
@@ -57,7 +59,7 @@ func newPartition(r *replica, number int, state *consumerState, progress *progre
 	p := &partition{
 		replica: r, consumer: r.group.consumers[number], state: state, progress: progress,
 		renewInterval: renewInterval, pullWait: min(pullWait, renewInterval), pullAlarm: newAlarm(), ackAlarm: newAlarm(),
-		window: newWindow(r.group.ackWait, r.options.Concurrency > 1), wasInterrupted: true,
+		window: newWindow(r.group.ackWait, r.options.Concurrency > 1), wasInterrupted: true, beganAt: time.Now(),
 	}
 	p.standbys = &standbys{replica: r, consumer: p.consumer}
 	p.attempts = &attempts{replica: r, number: number, wake: p.wake, window: p.window, standbys: p.standbys}
@@ -187,10 +189,15 @@ func (p *partition) wantsMessages() bool {
 	return !p.standbys.haveTurn() && !isBusy && !p.isStopping()
 }
 
+// nextPullWait is a fifth of this replica's age, so that the worker of a test stops quickly.
+func (p *partition) nextPullWait() time.Duration {
+	return min(max(time.Since(p.beganAt)/5, shortestPullWait), p.pullWait)
+}
+
 // pull waits up to a second. A shutdown awaits the pull, so that no message is stranded.
 func (p *partition) pull(ctx context.Context, s *sender) (err error) {
 	w, config := p.window, &p.state.config
-	request := pullRequest{Batch: 1, Expires: p.pullWait, Group: priorityGroup, Pin: w.pin}
+	request := pullRequest{Batch: 1, Expires: p.nextPullWait(), Group: priorityGroup, Pin: w.pin}
 	if w.pin != "" {
 		wanted := config.MaxAckPending
 		if w.mode == windowCollecting {

@@ -20,3 +20,4 @@ export type { Id } from "./types/src/names.mjs";
 export type { NatsConnection, RequestOptions } from "./types/src/session.mjs";
 export type { MakeChangeOptions } from "./types/src/testing.mjs";
 export type { BatchOptions, WorkOptions } from "./types/src/worker/options.mjs";
+export type { Operation } from "./types/src/worker/selection.mjs";

@@ -22,11 +22,11 @@ export interface Mnc {
   readonly stream: string;
   /** The variables with which other `mnc` commands reach these servers. */
   readonly env: Readonly<Record<string, string>>;
-  /** Wait until every change so far is published, and handled by the named workers, by default all. After the timeout, the error says who is behind and why. */
+  /** Wait until the named workers, by default all, have handled every change so far, and every change that their handlers make meanwhile. After the timeout, the error says who is behind and why. */
   wait(...workers: string[] | [...string[], WaitOptions]): Promise<void>;
-  /** Delete all documents, events and consumers. Collections keep their indexes and options. Stop the workers first. */
+  /** Delete all documents, events and consumers. Collections keep their indexes and options. Stop the workers first. Ends the waits that are still running. Rejects after the reset if an earlier call was never awaited. */
   reset(): Promise<void>;
-  /** Stop the connector and the servers, and remove their data. */
+  /** Stop the connector and the servers, and remove their data. Then rejects if an earlier call was never awaited. */
   stop(): Promise<void>;
 }
 

@@ -22,6 +22,7 @@ from tests.conformance.services import (
 from tests.conformance.streams import UnlinkedStream
 from tests.support.jetstream import ask_jetstream, publish_message
 from tests.support.nats_cluster import NatsCluster
+from tests.support.pulls import recorded_pulls
 from tests.support.servers import OLD_SERVERS
 from tests.support.soak import NIGHTLY
 from tests.support.waiting import wait_until
@@ -342,6 +343,17 @@ def test_a_worker_exits_if_a_failing_change_would_expire_before_its_next_retry(u
     unlinked.publish({"_id": 1, "failures": 2})
     serve(unlinked.nats, suffix="_soon").expect([1]).stop()
     serve(unlinked.nats, retryDelayMs=3_600_000).expect_exit(1, "expires before its next attempt")
+
+
+def test_only_a_young_worker_has_short_pulls(unlinked, serve):
+    """A stop waits for the pull, so a test needs a short one. Production needs few pulls."""
+    unlinked.publish({"_id": 1, "takesMs": 5000})
+    with recorded_pulls(unlinked.nats.url) as pulls:
+        services = serve(unlinked.nats).expect([1]).pull(unlinked).stop()
+    for service in services:
+        waits_s = [it["expires"] / 10**9 for name, it in pulls if name == service.name]
+        assert waits_s == sorted(waits_s), service.name
+        assert 0.04 <= waits_s[0] < waits_s[-1] == 1, service.name
 
 
 def test_a_misconfigured_worker_exits_or_logs_a_warning(unlinked, serve):

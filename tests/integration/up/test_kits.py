@@ -8,10 +8,12 @@ import signal
 import subprocess
 import sys
 from pathlib import Path
+from xml.etree import ElementTree as ET
 
 import mnc_client
 import nats
 import pytest
+import yaml
 from mnc_client.pytest_plugin import start_mnc
 from pymongo import MongoClient
 from tests.conformance.harness import client_packages
@@ -19,11 +21,15 @@ from tests.support.consumers import require_current_node, run_tool
 from tests.support.forked import run_mnc
 from tests.support.jetstream import ask_jetstream, read_messages
 from tests.support.manual import PAGES, code_blocks
+from tests.support.missing import require_program
+from tests.support.soak import variants
 from tests.support.waiting import wait_until
 
 from mnc.commands.embedded.programs import install
 
 __all__ = ["client_packages"]
+
+_CLIENTS = Path(__file__).parents[3] / "clients"
 
 _SETTINGS = 'mongo_database = "shop"\nmongo_watch_collections = ["orders"]\n'
 
@@ -41,6 +47,8 @@ async def run_mailer(js, **options):
 """
 
 _MORE_PYTHON_TESTS = """
+import asyncio, pytest
+from datetime import UTC, datetime
 
 @pytest.mark.parametrize("again", [1, 2])
 async def test_a_paid_order_gets_one_receipt(mnc, mailer, again):
@@ -51,20 +59,75 @@ async def test_a_paid_order_gets_one_receipt(mnc, mailer, again):
 def test_a_plain_test_fails_on_a_missing_worker(mnc):
     mnc.wait()
     with pytest.raises(AssertionError, match="mailer doesn't exist"):
-        mnc.wait("mailer", timeout_s=3)
+        mnc.wait("mailer", timeout_s=2)
+
+async def test_a_timeout_has_the_handlers_error(mnc, mailer):
+    MongoClient(mnc.mongo_uri).shop.orders.insert_one({})
+    with pytest.raises(AssertionError, match="the last error of mailer: KeyError: 'status'"):
+        await mnc.wait(timeout_s=2)
+
+async def test_an_abandoned_wait_holds_up_no_later_test(mnc):
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(mnc.wait("nobody", timeout_s=3600), 0.1)
+
+async def test_fails_without_await(mnc):
+    def helper():
+        mnc.wait()
+    helper()
+
+async def test_fails_with_a_forgotten_task(mnc):
+    asyncio.create_task(mnc.wait("nobody"))
+    await asyncio.sleep(0)
+
+def test_a_plain_test_blocks_beside_a_loop_like_playwrights(mnc):
+    asyncio._set_running_loop(loop := asyncio.new_event_loop())
+    try:
+        with pytest.raises(AssertionError, match="still behind"):
+            mnc.wait("nobody", timeout_s=0)
+    finally:
+        asyncio._set_running_loop(None)
+        loop.close()
 """
 
-_JAVASCRIPT_SERVICE = """
-const { work } = require("mnc-client");
-exports.runMailer = (nats, sent, options) => work(nats, "cs", "orders", "mailer", async (it) => {
+_MORE_TESTS_OF_THE_APPLICATION = """
+async def test_fails_in_its_handler(orders):
+    orders.insert_one({})
+
+test_a_later_order_gets_a_receipt_too = test_a_paid_order_gets_a_receipt
+"""
+
+_JAVASCRIPT_MAILER = """
+(nats, sent, options) => work(nats, "cs", "orders", "mailer", async (it) => {
   await new Promise((resolve) => setTimeout(resolve, 300));
-  if (it.document.status === "paid") sent.push(it.document.status);
+  if (!it.document.status) throw new TypeError("no status");
+  if (it.document.status === "paid") sent.push(new Date().getUTCFullYear());
 }, options);
+"""
+
+_MORE_JAVASCRIPT_TESTS = """
+const order = (fields) => mongo.db().collection("orders").insertOne(fields);
+
+test("fails at the framework's timeout", () => mnc.wait("nobody", { timeoutMs: 3_600_000 }), 100);
+
+test("fails without await", () => void mnc.wait());
+
+test("a timeout has the handler's error", async () => {
+  await order({});
+  const waiting = mnc.wait({ timeoutMs: 3000 });
+  await expect(waiting).rejects.toThrow(/the last error of mailer: TypeError: no status/);
+});
+
+test("a worker runs with a fake date", async () => {
+  FAKE_DATE
+  await order({ status: "paid" });
+  await Promise.all([mnc.wait(), mnc.wait("mailer")]);
+  expect(sent).toEqual([2030]);
+});
 """
 
 _MODULE_TEST = """
 import assert from "node:assert/strict";
-import { test } from "FRAMEWORK";
+import { test } from "node:test";
 import { startMnc } from "mnc-client/test-kit";
 
 test("errors say why", { timeout: 120_000 }, async () => {
@@ -113,21 +176,36 @@ def project(tmp_path, monkeypatch):
     wait_until(lambda: not [*temporary.glob("mnc-*")], what="the removal of the servers' data")
 
 
-def test_the_manuals_pytest_example_passes_with_the_built_wheel(project, client_packages):
-    packages = ("pytest-asyncio>=1,<2", client_packages["python"])
+def test_the_manuals_pytest_examples_pass_with_the_built_wheel(project, client_packages):
+    """Of the further tests, exactly those fail whose names say so."""
+    packages = ("pytest-asyncio>=1,<2", "time-machine>=3,<4", client_packages["python"])
     options = ("--quiet", "--no-deps", "--target", "installed")
     run_tool(sys.executable, "-m", "pip", "install", *options, *packages, cwd=project)
     conftest, test = code_blocks("testing.md", "pytest")
-    (project / "conftest.py").write_text(conftest)
-    (project / "test_mail.py").write_text(f"import pytest\n{test}{_MORE_PYTHON_TESTS}")
-    (project / "service.py").write_text(_PYTHON_SERVICE)
-    (project / "pytest.ini").write_text("[pytest]\nasyncio_mode = auto\n")
+    (seeds,) = code_blocks("testing.md", "Migrations and seeds")
+    (application,) = code_blocks("testing.md", "An application that keeps running")
+    fake_date = code_blocks("testing.md", "Fake timers")[-1]
+    files = {
+        "conftest.py": conftest,
+        "test_application.py": application + _MORE_TESTS_OF_THE_APPLICATION,
+        "test_mail.py": test + _MORE_PYTHON_TESTS + fake_date,
+        "test_seeds.py": seeds + "test_again = test_the_shop_has_its_template",
+        "service.py": _PYTHON_SERVICE,
+        "pytest.ini": "[pytest]\nasyncio_mode = auto\naddopts = -p no:trio -p no:anyio\n",
+    }
+    _write(project, files)
     run = (
         "import sys; sys.path.insert(0, 'installed'); import mnc_client; "
         "assert 'installed' in mnc_client.__file__ and 'pytest' not in sys.modules; "
-        "import pytest; sys.exit(pytest.main(['-p', 'no:trio', '-p', 'no:anyio', 'test_mail.py']))"
+        "import pytest; pytest.main(['--ignore=installed', '--junitxml=report.xml'])"
     )
     run_tool(sys.executable, "-c", run, cwd=project)
+    cases = ET.parse(project / "report.xml").iter("testcase")  # noqa: S314
+    failures = {case.get("name"): it.get("message") for case in cases for it in case}
+    assert "KeyError('status')" in failures.pop("test_fails_in_its_handler")
+    assert "`mnc.wait()` at " in failures.pop("test_fails_without_await")
+    assert "never awaited" in failures.pop("test_fails_with_a_forgotten_task")
+    assert failures == {}
 
 
 def test_the_manuals_first_worker_runs_on_a_laptop_and_passes_its_test(project):
@@ -156,22 +234,67 @@ def test_the_manuals_first_worker_runs_on_a_laptop_and_passes_its_test(project):
             assert (mailer.stdout.read(), mailer.wait()) == ("welcome ada@example.com\n", 0)
 
 
-def test_the_javascript_kit_works_in_jest_vitest_and_node(project, client_packages):
+def _write(folder, files):
+    folder.mkdir(exist_ok=True)
+    for name, text in files.items():
+        (folder / name).write_text(text)
+
+
+def _assert_only_the_faulty_tests_fail(folder, command):
+    """Run Jest or vitest, whose reports have the same format."""
+    run_tool("bash", "-c", f"{command} --outputFile=report.json; test -f report.json", cwd=folder)
+    (suite,) = json.loads((folder / "report.json").read_text())["testResults"]
+    results = suite["assertionResults"]
+    failures = {it["title"]: it["failureMessages"] for it in results if it["status"] != "passed"}
+    assert len(results) == 5, suite["message"]
+    assert failures.pop("fails at the framework's timeout")
+    assert "mnc.wait() was never awaited" in failures.pop("fails without await")[0]
+    assert failures == {}
+
+
+def test_the_manuals_examples_pass_in_vitest_jest_and_node(project, client_packages):
     require_current_node()
-    packages = (client_packages["javascript"], "@nats-io/transport-node", "mongodb@6")
+    packages = (client_packages["javascript"], "@nats-io/transport-node", "mongodb@7")
     (project / "package.json").write_text("{}")
     tools = ("jest@30", "vitest@3")
     run_tool("npm", "install", "--no-audit", "--prefer-offline", *packages, *tools, cwd=project)
-    (example,) = code_blocks("testing.md", "Jest, vitest and node:test")
-    paid = example[example.index("test(") :].replace('"open"', '"paid"').replace("[])", '["paid"])')
-    (project / "service.cjs").write_text(_JAVASCRIPT_SERVICE)
-    (project / "jest.test.js").write_text(example + paid + paid)
-    (project / "node.mjs").write_text(_MODULE_TEST.replace("FRAMEWORK", "node:test"))
-    (project / "vi.test.mjs").write_text(_MODULE_TEST.replace("FRAMEWORK", "vitest"))
-    config = json.dumps({"transform": {}, "testTimeout": 60_000, "cacheDirectory": "cache"})
-    run_tool("npx", "--no", "--", "jest", "--config", config, "jest.test.js", cwd=project)
-    run_tool("npx", "--no", "--", "vitest", "run", "vi.test.mjs", cwd=project)
+    example, vitest_config = code_blocks("testing.md", "vitest")
+    requires, jest = code_blocks("testing.md", "Jest and node:test")
+    vitest_date, jest_date, _ = code_blocks("testing.md", "Fake timers")
+    hooks_and_test = example.partition("\n\n")[2]
+
+    files = {
+        "mnc.toml": _SETTINGS,
+        "package.json": '{"type": "module"}',
+        "vitest.config.js": vitest_config,
+        "service.js": 'import { work } from "mnc-client";\n'
+        f"export const runMailer = {_JAVASCRIPT_MAILER}",
+        "mail.test.js": example + _MORE_JAVASCRIPT_TESTS.replace("FAKE_DATE", vitest_date),
+    }
+    _write(project / "esm", files)
+    _assert_only_the_faulty_tests_fail(project / "esm", "npx vitest run --reporter=json")
+
+    more_tests = _MORE_JAVASCRIPT_TESTS.replace("FAKE_DATE", jest_date)
+    files = {
+        "mnc.toml": _SETTINGS,
+        "package.json": '{"jest": {"cacheDirectory": "cache"}}',
+        "service.js": 'const { work } = require("mnc-client");\n'
+        f"exports.runMailer = {_JAVASCRIPT_MAILER}",
+        "mail.test.js": requires + hooks_and_test + more_tests,
+    }
+    _write(project / "commonjs", files)
+    _assert_only_the_faulty_tests_fail(project / "commonjs", f"{jest.strip()} --json")
+
+    (project / "node.mjs").write_text(_MODULE_TEST)
     run_tool("node", "--test", "node.mjs", cwd=project)
+
+
+def test_the_manuals_steps_for_ci_cache_and_prepare_mongodb(project):
+    (steps,) = code_blocks("testing.md", "Cache MongoDB in CI")
+    cache, prepare = yaml.safe_load(steps)
+    (project / ".venv").symlink_to(sys.prefix)
+    run_tool("bash", "-c", prepare["run"], cwd=project)
+    assert (project / cache["with"]["path"]).samefile(install().parent)
 
 
 def test_the_manuals_go_fixture_runs_the_command(project):
@@ -229,20 +352,98 @@ def test_a_reset_finishes_the_first_snapshots_and_rejects_a_running_worker(proje
     assert (operations.count(["insert"]), operations.count(["read"])) == (len(names), 0)
 
 
-@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL], ids=["ctrl-c", "kill"])
-def test_an_interrupted_test_run_leaves_nothing_behind(project, number):
-    script = (
-        "import time; from mnc_client.pytest_plugin import start_mnc\n"
-        "with start_mnc(): print(flush=True); time.sleep(600)"
-    )
-    command, pipe = [sys.executable, "-c", script], subprocess.PIPE
-    env = {**os.environ, "PYTHONPATH": str(Path(mnc_client.__file__).parents[1])}
+def test_a_reset_rejects_a_worker_whose_event_loop_pauses_between_tests(project):
+    """Such a worker has no pull, so NATS doesn't show it."""
+
+    async def start():
+        connection = await nats.connect(mnc.nats_url)
+        work = mnc_client.work(connection.jetstream(), "cs", "orders", "copy", id, stop=stop)
+        worker = asyncio.create_task(work)
+        await mnc.wait("copy")
+        return connection, worker
+
+    with start_mnc(project / "mnc.toml") as mnc, asyncio.Runner() as runner:
+        stop = asyncio.Event()
+        connection, worker = runner.run(start())
+        with pytest.raises(AssertionError, match="still run: copy"):
+            mnc.reset()
+        stop.set()
+        runner.get_loop().run_until_complete(worker)
+        runner.run(connection.close())
+        mnc.reset()
+
+
+def test_one_wait_covers_a_chain_of_handlers(project):
+    async def play():
+        async def handle(change):
+            await asyncio.sleep(0.2)
+            if change.id < 3:
+                orders.insert_one({"_id": change.id + 1})
+            handled.append(change.id)
+
+        handled = []
+        stop = asyncio.Event()
+        async with await nats.connect(mnc.nats_url) as connection:
+            work = mnc_client.work(connection.jetstream(), "cs", "orders", "a", handle, stop=stop)
+            worker = asyncio.create_task(work)
+            await mnc.wait("a")
+            orders.insert_one({"_id": 0})
+            await mnc.wait()
+            assert handled == [0, 1, 2, 3]
+            stop.set()
+            await worker
+
+    with start_mnc(project / "mnc.toml") as mnc, MongoClient(mnc.mongo_uri) as client:
+        orders = client.shop.orders
+        asyncio.run(play())
+
+
+_INTERRUPTED = {
+    "python": """
+import time
+from mnc_client.pytest_plugin import start_mnc
+with start_mnc() as mnc:
+    try:
+        print(flush=True)
+        time.sleep(600)
+    finally:
+        mnc.reset()
+        print("the servers still run")
+""",
+    "node": f"""
+require("{_CLIENTS}/javascript/test-kit.cjs").startMnc().then((mnc) => {{
+  process.once("SIGINT", async () => {{
+    await mnc.reset();
+    console.log("the servers still run");
+    await mnc.stop();
+  }});
+  console.log();
+}});
+""",
+}
+
+
+@pytest.mark.parametrize(
+    ("program", "number"),
+    [
+        ("python", signal.SIGINT),
+        ("python", signal.SIGKILL),
+        ("node", signal.SIGINT),
+        *variants(("node", signal.SIGKILL)),
+    ],
+)
+def test_an_interrupted_test_run_leaves_nothing_behind(project, program, number):
+    """A terminal signals the whole process group. After Ctrl-C, fixtures still need the servers."""
+    require_program(program)
+    (project / "script").write_text(_INTERRUPTED[program])
+    env = {**os.environ, "PYTHONPATH": str(_CLIENTS / "python")}
     with subprocess.Popen(
-        command, cwd=project, env=env, stdout=pipe, start_new_session=True
+        [program, "script"], cwd=project, env=env, stdout=subprocess.PIPE, start_new_session=True
     ) as run:
         run.stdout.readline()
         assert [*project.glob("temporary/mnc-*")]
-        (os.killpg if number == signal.SIGINT else os.kill)(run.pid, number)
+        os.killpg(run.pid, number)
+        assert (b"the servers still run" in run.stdout.read()) == (number == signal.SIGINT)
 
 
 def test_a_missing_command_is_explained(monkeypatch):

@@ -8,6 +8,7 @@ import { BOUNDARY_NOTE, Barrier, needsNote } from "./barrier.mjs";
 import { toFailure } from "./causes.mjs";
 import { copyMessage } from "./copies.mjs";
 import { SUSPECT_NOTE, markSuspects } from "./handover.mjs";
+import { noteError } from "./inspection.mjs";
 import { readSkips } from "./skips.mjs";
 import { Standbys } from "./standbys.mjs";
 import { now, unless } from "./waiting.mjs";
@@ -168,6 +169,7 @@ export class Attempts {
       replica.longestSuccessMs = Math.max(replica.longestSuccessMs, now() - call.beganAtMs);
       return null;
     }
+    noteError(this.#options.name, failure);
     // `orderBy` isn't called again, so no pause would end its error.
     if (failure.waitMs !== null && failure !== unordered) {
       this.#limitRate(call, failure.waitMs, failure.summary);

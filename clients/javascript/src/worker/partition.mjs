@@ -33,11 +33,13 @@ const MAX_WINDOW_BYTES = 64 * 2 ** 20;
 const MAX_ABSENCES = 8;
 const HANDOVER_NOTE_MS = 2000;
 const FAREWELL_MS = 8000;
+const SHORTEST_PULL_MS = 40;
 
 /** One replica's side of one consumer. */
 export class Partition {
   #pullAlarm = new Alarm();
   #ackAlarm = new Alarm();
+  #beganAtMs = now();
   #pulledAtMs = 0;
   #renewedAtMs = 0;
   #syncedAtMs = 0;
@@ -188,6 +190,12 @@ export class Partition {
     return !(this.#standbys.haveTurn || isBusy || this.#replica.stopping.aborted);
   }
 
+  /** Pull for a fifth of this replica's age, so that the worker of a test stops quickly. */
+  #nextPullMs() {
+    const ageMs = now() - this.#beganAtMs;
+    return Math.min(Math.max(ageMs / 5, SHORTEST_PULL_MS), this.#pullMs);
+  }
+
   /** Wait up to a second. A shutdown awaits the pull, so that no message is stranded. */
   async #pull() {
     const { window, api } = this;
@@ -205,7 +213,7 @@ export class Partition {
     const request = {
       batch,
       max_bytes: isFull ? 1 : maxBytes, // 1 only keeps the pin
-      expires: Math.round(this.#pullMs * NS_PER_MS),
+      expires: Math.round(this.#nextPullMs() * NS_PER_MS),
       group: PRIORITY_GROUP,
       id: window.pin,
     };

@@ -6,6 +6,23 @@ import { splitName, toName } from "../names.mjs";
 
 /** @import { DeliveredChange } from "../change.mjs" */
 
+/**
+ * The names in OPERATIONS.
+ *
+ * @typedef {"insert" | "update" | "replace" | "delete" | "read"
+ *   | "drop" | "rename" | "dropDatabase" | "snapshotBegin" | "snapshotEnd"
+ *   | "create" | "createIndexes" | "dropIndexes" | "modify" | "invalidate"
+ *   | "shardCollection" | "reshardCollection" | "refineCollectionShardKey"} Operation
+ */
+
+/**
+ * TypeScript checks the names in a list that is written in place. It types such a list as a tuple,
+ * which has the property `0`. Any other `string[]` is accepted, and checked when the worker starts.
+ *
+ * @typedef {readonly Operation[] | readonly [Operation]
+ *   | (readonly string[] & {0?: never})} Operations
+ */
+
 const OPERATIONS = [
   ...DOCUMENT_OPERATIONS,
   ...Object.keys(COLLECTION_ACTIONS),

@@ -6,6 +6,7 @@ import { setImmediate as nextTurn } from "node:timers/promises";
 import { warn } from "../errors.mjs";
 import { checkStreamName } from "../names.mjs";
 import { toFailure } from "./causes.mjs";
+import { noteError } from "./inspection.mjs";
 import { Options } from "./options.mjs";
 import { Replica } from "./replica.mjs";
 import { WorkerState } from "./state.mjs";
@@ -86,7 +87,9 @@ export async function work(connection, stream, collection, name, handler, option
   } catch (error) {
     state.phase = "failed";
     state.error = error;
-    warn(`the worker ${name} has ended: ${toFailure(error).text}`);
+    const failure = toFailure(error);
+    noteError(name, failure);
+    warn(`the worker ${name} has ended: ${failure.text}`);
     await nextTurn(); // Node prints warnings later, and the error may end the process
     throw error;
   }

@@ -1,5 +1,5 @@
 // A CommonJS project's handlers, which narrow a change in several ways, and their mistakes.
-import { type Change, type NatsConnection, work } from "mnc-client";
+import { type Change, type NatsConnection, type Operation, type WorkOptions, work } from "mnc-client";
 import type { ObjectId } from "mongodb";
 
 type Order = { _id: ObjectId; at: Date; paidAt?: { $date: string }; items: { sku: string }[] };
@@ -33,3 +33,19 @@ export const typed = (nats: NatsConnection) =>
 
 export const untyped = (nats: NatsConnection) =>
   work(nats, "cs", "orders", "mailer", (change) => change.bsonDocument?.customer.name);
+
+export const selections = (names: string[], known: Operation[]): WorkOptions[] => [
+  { operations: [] },
+  { operations: ["insert", "snapshotEnd", "createIndexes"] },
+  { operations: ["update", ...known] },
+  { operations: ["delete"] as const },
+  { operations: names },
+  // @ts-expect-error
+  { operations: ["insert", "updte"] },
+  // @ts-expect-error
+  { operations: ["insrt"] as const },
+];
+
+export const misspelt = (nats: NatsConnection) =>
+  // @ts-expect-error
+  work<Order>(nats, "cs", "orders", "mailer", () => {}, { operations: ["insrt"] });

@@ -5,7 +5,7 @@
  * @typedef {object} WorkOptions
  * @property {AbortSignal} [signal] Makes `work` return once the running handlers have finished.
  * @property {WorkerState} [state] Is kept up to date, for a readiness probe.
- * @property {readonly string[]} [operations] Handle only these, such as `insert`.
+ * @property {Operations} [operations] Handle only these, such as `insert`.
  * @property {boolean} [fromNow] Skip the changes that the stream already has.
  * @property {number} [startSequence] Skip the changes before this stream sequence number.
  * @property {boolean} [waitForStream] Wait for a missing stream instead of failing.
@@ -82,7 +82,7 @@ export type WorkOptions<Document = Record<string, any>> = {
     /**
      * Handle only these, such as `insert`.
      */
-    operations?: readonly string[] | undefined;
+    operations?: Operations | undefined;
     /**
      * Skip the changes that the stream already has.
      */
@@ -159,3 +159,4 @@ import { Selection } from "./selection.mjs";
 import type { DeliveredChange } from "../change.mjs";
 import type { ChangesLostError } from "../errors.mjs";
 import type { WorkerState } from "./state.mjs";
+import type { Operations } from "./selection.mjs";

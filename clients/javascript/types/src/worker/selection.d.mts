@@ -23,4 +23,15 @@ export class Selection {
     collectionOf(change: DeliveredChange): string;
     #private;
 }
+/**
+ * The names in OPERATIONS.
+ */
+export type Operation = "insert" | "update" | "replace" | "delete" | "read" | "drop" | "rename" | "dropDatabase" | "snapshotBegin" | "snapshotEnd" | "create" | "createIndexes" | "dropIndexes" | "modify" | "invalidate" | "shardCollection" | "reshardCollection" | "refineCollectionShardKey";
+/**
+ * TypeScript checks the names in a list that is written in place. It types such a list as a tuple,
+ * which has the property `0`. Any other `string[]` is accepted, and checked when the worker starts.
+ */
+export type Operations = readonly Operation[] | readonly [Operation] | (readonly string[] & {
+    0?: never;
+});
 import type { DeliveredChange } from "../change.mjs";
