@@ -158,7 +158,11 @@ def test_a_dropped_name_gets_a_snapshot_but_a_replaced_collection_does_not(deplo
 
 
 def test_temporary_collections_of_mongodb_are_not_watched(deploy):
-    """Commands such as `$out` fill a temporary collection. Only its final name is watched."""
+    """Commands such as `$out` fill a temporary collection. Only its final name is watched.
+
+    Of these commands, only the rename from another database may have taken documents away from
+    consumers, so only that one is reported.
+    """
     deployment = deploy(collections=_names(1, 4), MONGO_WATCH_COLLECTIONS=_GLOBS)
     database = deployment.db
     other = deployment.client[f"{deployment.database}_2"]["orders"]
@@ -180,7 +184,9 @@ def test_temporary_collections_of_mongodb_are_not_watched(deploy):
         database[name].insert_one({})
         events += 1
     deployment.finish(events)
-    assert connector.troubles() == []
+    (moved,) = connector.troubles()
+    assert moved["code"] == "changes_uncertain"
+    assert "orders_4 was renamed from another database" in moved["error"]
     watched = set(database[TOKENS].distinct("_id.collection"))
     assert watched == {"", *_names(1, 4)}
 
