@@ -121,8 +121,7 @@ async def test_keys_written_before_a_collection_drop_are_purged_from_the_bucket(
     assert found.copied == await it.bucket.last_boundary() == 9
     assert found.is_complete
     await it.bucket.remove_before(found.oldest)
-    gone = "PURGE" if version == "2.10.26" else "1h"
-    await it.wait_for({"early": gone, "1": gone, "2": "", "3": "DEL", "=gone": "DEL"})
+    await it.wait_for({"early": "PURGE", "1": "PURGE", "2": "", "3": "DEL", "=gone": "DEL"})
     assert [key for key, _ in it.messages()].count("1") == 1
 
 
@@ -146,33 +145,18 @@ async def test_a_watcher_of_two_keys_misses_nothing_when_one_is_removed(
     assert request(server.url, "$JS.API.CONSUMER.MSG.NEXT.KV_users.watcher", b"1") == b'{"_id":1}'
 
 
-async def test_tombstones_in_a_bucket_expire_except_for_the_newest(start_own_nats, nursery):
-    """`mnc` gives deleted keys' tombstones a TTL, except for the bucket's last copied message.
-
-    Without a TTL, tombstones would accumulate forever. nats-server fills the key-value bucket by
-    copying events from the stream, and after a restart continues from the last message that it
-    copied. So that message must not expire.
-    """
+async def test_tombstones_never_expire_even_in_a_bucket_that_allows_ttls(start_own_nats, nursery):
+    """After a crash, nats-server would take a deleted key's old value for the current one."""
     it = await _begin(server := start_own_nats(), nursery)
     await it.bucket.ensure(_FORM)
-    assert await it.bucket.expire_deletions() == 0
-    await it.publish("insert", *range(300))
-    await it.publish("delete", *range(1, 300))
-    await it.wait_copied(599)
-    assert await it.bucket.expire_deletions() == 298
-    assert await it.bucket.expire_deletions() == 0
-    expiring = {str(number): "1h" for number in range(1, 299)}
-    expected = {"0": "", **expiring, "299": "DEL", "=expiring": "DEL"}
-    await it.wait_for(expected)
-    server.stop()
-    server = start_own_nats(server.data_dir, port=server.port)
-    it = await _connect(server, nursery)
+    change_stream(server.url, "KV_users", allow_msg_ttl=True)  # as earlier releases have
+    await it.publish("insert", "deleted", "dropped")
+    await it.publish("delete", "deleted")
+    await it.publish("drop", "all")
+    await it.wait_copied(4)
     await it.bucket.ensure(_FORM)
-    await it.publish("insert", "new")
-    await it.wait_for({**expected, "new": ""})
-    await it.publish("delete", "new")
-    await it.wait_copied(601)
-    assert await it.bucket.expire_deletions() == 1
+    await it.bucket.remove_before((await it.bucket.boundaries()).oldest)
+    await it.wait_for({"deleted": "DEL", "dropped": "PURGE", "=gone": "DEL"})
 
 
 @_ON_ALL
@@ -286,7 +270,6 @@ async def test_a_full_bucket_still_reports_the_last_event_that_it_copied(start_o
     await it.wait_copied(3)
     await it.publish("insert", 3, payload=b"x" * 5000)
     await it.publish("delete", 2)
-    assert await it.bucket.expire_deletions() == 0
     assert await it.bucket.last_copied() == 3
 
 

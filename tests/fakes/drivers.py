@@ -49,7 +49,7 @@ class _CompleteBucket:
     async def last_boundary(self):
         return 0
 
-    last_copied = expire_deletions = last_boundary
+    last_copied = last_boundary
 
     async def boundaries(self):
         return Boundaries(is_complete=True)

@@ -307,3 +307,19 @@ def test_bucket_updates_stop_while_the_stream_has_delete_markers_enabled(deploy)
     users.update_many({}, {"$set": {"n": 1}})
     change_stream(deployment.nats_url, deployment.stream, subject_delete_marker_ttl=0)
     wait_equal(deployment)
+
+
+def test_check_counts_a_buckets_deleted_keys_until_a_purge_reclaims_them(deploy, start_own_nats):
+    deployment = deploy(nats_server=start_own_nats(), collections=["users"], **_SETTINGS)
+    connector = deployment.start_ready()
+    connector.wait_for_log("snapshot.completed")
+    deployment.db.users.insert_many({"_id": it} for it in range(30))
+    deployment.db.users.delete_many({"_id": {"$gte": 10}})
+    deployment.db.users.update_one({"_id": 0}, {"$set": {"is_last": True}})
+    wait_equal(deployment)
+    assert "10 documents and 20 deleted keys in buckets make 40" in deployment.run("check").stdout
+    assert connector.terminate() == 0  # a start checks the bucket at once
+    ask_jetstream(deployment.nats_url, "STREAM.PURGE.KV_mongo_users")
+    deployment.start_ready()
+    wait_equal(deployment)
+    assert "10 documents make 20 subjects" in deployment.run("check").stdout

@@ -11,7 +11,7 @@ from mnc.encode.document_id import from_key
 from mnc.encode.headers import TYPE_HEADER
 from mnc.model import NO_MESSAGE, StreamSeq
 from mnc.nats.buckets.kv_bucket import copied_seq, is_deletion
-from mnc.nats.config.bucket_config import BOUNDARY_KEYS, OF_DOCUMENTS, OWN_KEYS, WantedBucket
+from mnc.nats.config.bucket_config import BOUNDARY_KEYS, OF_DOCUMENTS, WantedBucket, is_own_key
 from mnc.nats.connection.stream_api import StreamApi, StreamMessage
 from mnc.nats.read.lookup import MessageLookup
 from mnc.nats.read.tail import MessageSource
@@ -25,7 +25,7 @@ class BucketReader(MessageReader):
         if not subject.startswith("$KV."):
             return super().read(subject, headers, payload)
         key = subject.rpartition(".")[2]
-        if key in OWN_KEYS:
+        if is_own_key(key):
             return Version(headers.get(TYPE_HEADER, "").rpartition(".")[2], None)
         if is_deletion(headers):
             return Version("delete", from_key(key), GONE)

@@ -6,6 +6,11 @@ from mnc.model import Namespace
 
 _WITHOUT_ID = "{stream}.{collection}.{operation}.all"
 _USERS, _CLICKS = Namespace("shop", "users"), Namespace("shop", "clicks")
+_BUCKETS = {
+    "nats_kv_bucket": "{collection}",
+    "nats_payload": "document",
+    "mongo_snapshot": "when_needed",
+}
 
 
 def _settings(**others):
@@ -36,10 +41,25 @@ def test_the_memory_estimate_counts_key_value_bucket_keys_as_subjects():
     """
     counts = {"users": 1_000_000, "clicks": 0}
     assert _estimate(counts).level == "ok"
-    bucket = {"nats_kv_bucket": "{collection}", "nats_payload": "document"}
-    found = _estimate(counts, mongo_snapshot="when_needed", **bucket)
+    found = _estimate(counts, **_BUCKETS)
     assert (found.level, "2,000,000 subjects" in found.found) == ("warning", True)
     assert "NATS_KV_BUCKET needs {id}" in found.remedy
+
+
+def test_the_deleted_keys_of_a_bucket_count_and_the_remedy_is_its_purge():
+    """A small collection of sessions leaves millions of them."""
+    counts = {_USERS: 1_000, _CLICKS: 0}
+    deleted = {_USERS: 10, _CLICKS: 3_000_000}
+    found = estimate(_settings(**_BUCKETS), [*counts], counts, deleted=deleted)
+    assert found.level == "warning"
+    assert "1,000 documents and 3,000,010 deleted keys in buckets make 3,002,010" in found.found
+    assert "`nats stream purge KV_clicks`" in found.remedy
+
+
+def test_the_bucket_of_a_dropped_collection_counts_but_that_of_an_unwatched_one_does_not():
+    keys = {_CLICKS: 7, Namespace("shop", "unwatched"): 100}
+    found = SubjectMemory(_settings(**_BUCKETS), []).finding(keys)
+    assert "0 documents and 5 deleted keys" in found.found
 
 
 def test_a_collection_whose_documents_could_not_be_counted_is_not_assumed_empty():
@@ -60,4 +80,4 @@ def test_the_memory_check_passes_if_subjects_contain_no_document_id():
 
     If NATS_SUBJECT has no `{id}`, the number of subjects doesn't grow with the number of documents.
     """
-    assert SubjectMemory(_settings(nats_subject=_WITHOUT_ID), [_USERS]).finding().level == "ok"
+    assert SubjectMemory(_settings(nats_subject=_WITHOUT_ID), [_USERS]).finding({}).level == "ok"

@@ -9,13 +9,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 from tests.fakes.stream_info import config_with, info_with
 
-from mnc.nats.buckets.kv_bucket import Boundaries, Expiring, is_sound
+from mnc.nats.buckets.kv_bucket import Boundaries, is_sound
 from mnc.nats.config.bucket_config import (
     BucketMetadata,
     BucketPlan,
     WantedBucket,
     bucket_name,
     copied_from,
+    is_own_key,
     is_stuck,
     plan_bucket,
 )
@@ -48,7 +49,7 @@ def _of_earlier_version(**changes):
     found = _created(**changes)
     [source] = found.config.fields["sources"]
     config = {**found.config.fields, "sources": [{**source, "opt_start_seq": None}]}
-    del config["metadata"], config["allow_msg_ttl"]
+    del config["metadata"]
     return replace(found, config=config_with(**config))
 
 
@@ -103,15 +104,14 @@ def test_a_kv_bucket_with_a_wrong_or_missing_source_gets_a_new_source_config(fou
 def test_updating_a_kv_bucket_from_an_earlier_mnc_version_is_optional():
     """For a key-value bucket from an older mnc, a config update is planned but not required.
 
-    The update enables message TTLs, so that tombstones can expire. With `has_payloads`, the
-    bucket's entries refer to oversized documents in the object store, which the older mnc may have
-    let expire. The update then also changes `sources`, so that NATS refills the bucket from the
-    event stream.
+    The update adds the metadata. With `has_payloads`, the bucket's entries refer to oversized
+    documents in the object store, which the older mnc may have let expire. The update then also
+    changes `sources`, so that NATS refills the bucket from the event stream.
     """
     found = _of_earlier_version()
     plan = plan_bucket(_WANTED, found, _EVENTS, generation=_generation(71))
     assert not plan.is_needed
-    assert plan.config.fields["allow_msg_ttl"]
+    assert plan.config.fields["metadata"]
     assert plan.config.fields["sources"] == found.config.fields["sources"]
     plan = plan_bucket(_WANTED, found, _EVENTS, generation=_generation(71), has_payloads=True)
     assert not plan.is_needed
@@ -318,71 +318,10 @@ def test_only_a_real_drop_event_empties_a_kv_bucket(payload):
     assert Boundaries.of(event, None, None, since=10).oldest == 15
 
 
-def _messages(*specs):
-    """Return messages numbered from 1. Each is sourced unless its spec begins with a minus."""
-    kinds = {"document": {}, "deleted": _DELETION, "expiring": {**_DELETION, "Nats-TTL": "1h"}}
-    messages = []
-    for seq, spec in enumerate(specs, 1):
-        copied = {} if spec.startswith("-") else {"Nats-Stream-Source": f"cs {seq + 100} a b"}
-        kind, _, key = spec.removeprefix("-").partition(" ")
-        messages.append(
-            StreamMessage(
-                subject=f"$KV.users.{key or seq}",
-                stream_seq=seq,
-                stored_at_s=0,
-                headers={**copied, **kinds[kind]},
-                payload=b"",
-            )
-        )
-    return messages
-
-
-@pytest.mark.parametrize(
-    ("specs", "expected", "note"),
-    [
-        (["document", "deleted", "document"], [2], "3 103"),
-        (["deleted", "deleted", "deleted"], [1, 2], "2 103"),
-        (["deleted", "-deleted", "-expiring"], [2], "0 101"),
-        (["deleted =gone", "deleted =end", "document"], [], "3 103"),
-    ],
-    ids=["others follow", "the newest stays", "the newest copied one stays", "no documents"],
-)
-def test_kv_tombstones_get_a_ttl_except_for_the_newest_sourced_message(specs, expected, note):
-    """`mnc` rewrites the tombstones in a key-value bucket with a TTL, so that they don't pile up.
-
-    The last message that NATS copied from the event stream is exempt: after a restart, nats-server
-    needs that message to know where to continue copying.
-    """
-    messages = _messages(*specs)
-    state, found = Expiring(), []
-    for message in messages:  # as if each was a batch
-        state, deletions = state.after([message])
-        found += [deletion.stream_seq for deletion in deletions]
-    assert found == expected
-    assert state.note["Mnc-Expiring"] == note
-    again = Expiring.of(_last(50, **state.note), since=10)
-    assert f"{again.read} {again.copied}" == note
-    left = [it for it in messages if it.stream_seq > again.read and it.stream_seq not in found]
-    assert again.after(left)[1] == []
-
-
-@pytest.mark.parametrize("note", [None, _last(5), _last(5, Mnc_Expiring="1 x")])
-def test_tombstone_expiry_starts_over_if_its_saved_progress_is_missing_or_corrupt(note):
-    """`mnc` scans a key-value bucket to give its tombstones a TTL, and saves how far it has got.
-
-    If that record is unusable, the scan starts again at the bucket's first message.
-    """
-    assert Expiring.of(note, since=0) == Expiring()
-
-
-def test_tombstone_expiry_keeps_its_place_in_a_kv_bucket_when_the_source_changes():
-    """`mnc` scans a key-value bucket to give its tombstones a TTL, and saves how far it has got.
-
-    The record has two sequence numbers: one in the bucket, and one in the event stream that fills
-    the bucket. If the bucket is switched to another stream, only the second number is reset.
-    """
-    note = _last(5, Mnc_Expiring="4 900")
-    assert Expiring.of(note, since=8) == Expiring(read=4, copied=0)
+@pytest.mark.parametrize("key", ["=begin", "=end", "=gone", "=expiring"])
+def test_the_keys_that_any_release_has_written_for_itself_are_not_documents(key):
+    assert is_own_key(key)
+    assert not is_own_key(f"=3D{key[1:]}")
 
 
 def _value(**fields):
