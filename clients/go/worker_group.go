@@ -35,6 +35,9 @@ const maxAbsencesAtJoin = 5
 // orderNote tells `mnc workers repartition` which partitions the replicas accept.
 const orderNote = "mnc.order"
 
+// lostNote is a time that mnc writes when it restores a worker whose backlog was lost with the stream.
+const lostNote = "mnc.lost"
+
 var errUnpublished = errors.New("the collection has neither a marker nor an event")
 
 // description is what was last read about a worker's stream and its collections.
@@ -65,8 +68,8 @@ type group struct {
 	partitionsWarning sync.Once
 	keyWarning        sync.Once
 
-	lastLook               *look // at the stream that had the worker's consumers, or else that the replica found first
-	isStreamRecreated      bool  // whether the replica has rejoined in a new stream
+	lastLook               *look  // at the stream that had the worker's consumers, or else that the replica found first
+	streamLoss             string // what the replica has to report about a lost stream after joining; empty if nothing
 	isRejoining, hasWaited bool
 	absences               int
 }
@@ -271,7 +274,7 @@ func (g *group) join(ctx context.Context) (states []*consumerState, err error) {
 	if err != nil {
 		return nil, err
 	}
-	g.isStreamRecreated = g.isRejoining && g.kinship() == newStream
+	g.streamLoss = g.describeStreamLoss(states)
 	g.lastLook = lookAt(g.stream())
 	for number, state := range states {
 		g.consumers[number].generation = state.generation()
@@ -286,6 +289,19 @@ func (g *group) join(ctx context.Context) (states []*consumerState, err error) {
 		}
 	}
 	return states, nil
+}
+
+func (g *group) describeStreamLoss(states []*consumerState) string {
+	since := states[0].config.Metadata[lostNote]
+	// A replica reports before its first pull, so after a delivery, the loss is known.
+	hasDelivered := slices.ContainsFunc(states, func(state *consumerState) bool { return state.consumerSeq > 0 })
+	if since != "" && !hasDelivered {
+		return "the stream was recreated, and the unhandled changes since " + since + " are gone"
+	}
+	if g.isRejoining && g.kinship() == newStream {
+		return "the stream was recreated, so it is read from its start"
+	}
+	return ""
 }
 
 func (g *group) retryAfter(ctx context.Context, pause time.Duration, action func(context.Context, *api) error) error {

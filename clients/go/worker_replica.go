@@ -82,8 +82,8 @@ func (r *replica) join() error {
 	}
 	r.scheduler = &scheduler{policy: r.policy, concurrency: concurrency, batchWait: r.options.BatchWait, ackWait: r.group.ackWait}
 	r.report = newReport(r.group.ackWait, r.options.BatchWait+r.options.Timeout)
-	if err == nil && r.group.isStreamRecreated { // only now, so that a start after OnLost finds consumers
-		return r.losses.report("the stream was recreated, so it is read from its start")
+	if err == nil && r.group.streamLoss != "" { // only now, so that a start after OnLost finds consumers
+		return r.losses.report(r.group.streamLoss)
 	}
 	return err
 }

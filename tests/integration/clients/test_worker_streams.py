@@ -26,6 +26,16 @@ def _remembered(stream):
     return {it["name"] for it in record.get("workers", ())}
 
 
+def _wait_for_backlogs(stream, services, *, seq):
+    """Wait until the record says that each worker has handled its events before `seq`."""
+
+    def starts():
+        record = stream.deployment.db.cs_resume_tokens.find_one(_RECORD) or {}
+        return {it["name"] for it in record.get("backlogs", ()) if it["seq"] >= seq}
+
+    wait_until(lambda: starts() >= {it.name for it in services}, what="the workers' progress")
+
+
 def _wait_remembered(stream, services):
     names = {it.name for it in services}
     wait_until(lambda: _remembered(stream) == names, what=f"the record to have {names}")
@@ -42,7 +52,7 @@ def _stopped_mailers(stream, serve, **options):
     start = partial(serve, stream.nats, fromNow=True, **options)
     services = start().pull(stream)
     stream.insert(["handled"])
-    _wait_remembered(stream, services.expect(["handled"]).stop())
+    _wait_for_backlogs(stream, services.expect(["handled"]).stop(), seq=stream.last_seq + 1)
     assert stream.connector.terminate() == 0  # so that its checkpoint is current
     return start
 
@@ -78,6 +88,41 @@ def test_a_stopped_worker_gets_all_changes_of_the_stream_that_replaces_a_lost_on
     services = start().expect(range(8)).stop()
     restored = [it["worker"] for it in stream.connector.log("worker.restored")]
     assert sorted(restored) == sorted(it.name for it in services)
+    assert not any("missed" in it.log for it in services)
+    assert not _with_lost_events(stream)
+
+
+def _with_lost_events(stream):
+    """Return the problems of the workers that have lost events."""
+    troubles = stream.connector.get("/status").json()["troubles"]
+    return [it["problem"] for it in troubles if it["code"] == "consumer_lost_events"]
+
+
+@pytest.mark.parametrize("settings", [_PARTITIONS, pytest.param({}, marks=NIGHTLY)])
+def test_a_backlog_that_is_lost_with_the_stream_stays_reported_until_its_rewind(
+    settings, start_stream, serve
+):
+    """The automatic snapshot ends `stream_lost`, but sends no mail."""
+    stream = start_stream(MONGO_SNAPSHOT="when_needed", **settings)
+    start = _stopped_mailers(stream, serve, operations=["insert"])
+    stream.connector = stream.deployment.start_ready()
+    stream.insert(["waiting"])
+    assert stream.connector.terminate() == 0  # mnc need not have seen that event waiting
+    stream.ask("STREAM.DELETE.cs")
+    stream.connector = stream.deployment.start_ready()
+    stream.connector.wait_for_log("snapshot.completed")
+    wait_until(lambda: "stream_lost" not in stream.connector.get("/status").text, what="the repair")
+
+    services = start(stopsIfLost=True).expect_exit(1, "unhandled changes since")
+    problems = _with_lost_events(stream)
+    assert len(problems) == len(services)
+    services = start().reach_log("unhandled changes since")
+    since = min(re.search(r"from (\S+) to", it)[1] for it in problems)
+    done = stream.deployment.run("rewind", "users", "--to", since)
+    assert done.returncode == 0, done.stderr
+    services.reach("handled", key="waiting").stop()
+    wait_until(lambda: not _with_lost_events(stream), what="the end of the problems")
+    start(stopsIfLost=True).pull(stream).stop()
 
 
 def test_a_running_worker_reports_each_loss_of_its_stream(start_stream, serve):

@@ -172,6 +172,16 @@ async def test_a_collection_from_another_database_is_reported():
 
 
 @virtual_time
+async def test_the_stored_form_of_a_reported_rename_is_read():
+    world = World()
+    loss = {"code": "changes_uncertain", "db": "test", "coll": "new", "since": 60, "until": 60}
+    update = {"$set": {"lossesById.a": loss | {"renamedFrom": "test.old.v1"}}}
+    world.checkpoints.update_one({"_id": {"kind": "losses", "name": "cs"}}, update, upsert=True)
+    (stored,) = await world.store.losses.of(ns("new"))
+    assert stored.problem.state == "was renamed from test.old.v1 at 1970-01-01T00:01:00Z"
+
+
+@virtual_time
 async def test_the_report_of_a_rename_hides_no_other_loss_of_its_kind():
     """An exclusion or `mnc dismiss` would otherwise look like the remedy for skipped changes."""
     world = World()

@@ -34,6 +34,8 @@ const RESIZE_STEP_MS = 2000;
 const MAX_ABSENCES = 5;
 /** Tells `mnc workers repartition` which partitions the replicas accept. */
 const ORDER_NOTE = "mnc.order";
+/** `mnc` writes this time when it restores a worker whose backlog was lost with the stream. */
+const LOST_NOTE = "mnc.lost";
 
 /** A worker's consumers, and what was last read about its stream and its collections. */
 export class Group {
@@ -43,8 +45,8 @@ export class Group {
   partitions = new Partitions("", 1);
   /** The stream's end when the worker was created. What was removed before is not a loss. */
   preexistingSeq = 0;
-  /** Whether the replica has rejoined in a new stream. */
-  isStreamRecreated = false;
+  /** What the replica has to report about a lost stream after joining; empty if nothing. */
+  streamLoss = "";
   /** @type {Map<string, Publication>} Of the named collections, as far as they have markers. */
   publications = new Map();
   /** @type {Map<string, Promise<Publication | null>>} */
@@ -241,7 +243,7 @@ export class Group {
       await this.retry((api) => this.#describe(api));
       states = await this.retry((api) => this.#tryJoin(api));
     }
-    this.isStreamRecreated = this.#isRejoining && this.#kinship === "new";
+    this.streamLoss = this.#describeStreamLoss(states);
     this.lastLook = new Look(this.streamState);
     for (const [number, state] of states.entries()) {
       this.consumers[number].generation = state.generation;
@@ -258,6 +260,19 @@ export class Group {
       }
     }
     return states;
+  }
+
+  /** @param {ConsumerState[]} states */
+  #describeStreamLoss(states) {
+    const since = states[0].metadata[LOST_NOTE];
+    // A replica reports before its first pull, so after a delivery, the loss is known.
+    if (since && !states.some((state) => state.consumerSeq)) {
+      return `the stream was recreated, and the unhandled changes since ${since} are gone`;
+    }
+    if (this.#isRejoining && this.#kinship === "new") {
+      return "the stream was recreated, so it is read from its start";
+    }
+    return "";
   }
 
   /** @param {Api} api */

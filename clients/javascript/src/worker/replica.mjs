@@ -96,9 +96,7 @@ export class Replica {
     this.state.phase = "running";
     const states = await group.join();
     // Only now, so that a start after `onLost` finds consumers.
-    if (group.isStreamRecreated) {
-      await this.losses.report("the stream was recreated, so it is read from its start");
-    }
+    if (group.streamLoss) await this.losses.report(group.streamLoss);
     const concurrency = options.concurrency > 1 ? options.concurrency : states.length;
     this.scheduler = new Scheduler(this.policy, concurrency, options.batchWaitMs, group.ackWaitMs);
     const limitMs = options.batchWaitMs + options.timeoutMs;

@@ -22,8 +22,8 @@ export class Group {
     partitions: Partitions;
     /** The stream's end when the worker was created. What was removed before is not a loss. */
     preexistingSeq: number;
-    /** Whether the replica has rejoined in a new stream. */
-    isStreamRecreated: boolean;
+    /** What the replica has to report about a lost stream after joining; empty if nothing. */
+    streamLoss: string;
     /** @type {Map<string, Publication>} Of the named collections, as far as they have markers. */
     publications: Map<string, Publication>;
     connection: NatsConnection;
