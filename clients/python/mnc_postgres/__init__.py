@@ -9,6 +9,7 @@ Changes flow from `mnc_client.changes` through `plan`, which reduces a batch to 
     freshness               up to which time in MongoDB a table is current
     status, http_server     the log, `/readyz` and `/metrics`
     table, rows, set_aside  writing a batch, and keeping the changes that Postgres rejects
+    documents, arrays       the fast way from a message to a statement's parameters
     unchanged               the rows that a snapshot doesn't have to write
     staging                 the documents of a replaced collection, until all have arrived
     progress_row            whether to trust a table
