@@ -1187,6 +1187,7 @@ def test_a_snapshots_end_does_not_read_the_rejected_changes_once_for_each_stale_
     writer.write("clear", ("old", {}))
     writer.write("snapshot_begin", ("bad", {"bad": 1}))
     writer.query("insert into mnc_set_aside_users select generate_series(1, 9000), 999; analyze")
+    writer.query("update users_progress set set_aside = 9001")
     role, plans = writer.new_role(), []
     writer.query(f"alter role {role} superuser")
     writer.start(role)
@@ -1202,3 +1203,15 @@ def test_a_snapshots_end_does_not_read_the_rejected_changes_once_for_each_stale_
     writer.write("snapshot_end")
     (plan,) = (it for it in plans if 'Text: delete from "public"."users" where' in it)
     assert ("(SubPlan" in plan, writer.documents) == (False, {})
+
+
+def test_a_copy_without_the_changes_that_were_set_aside_is_read_again(writer):
+    """The rejected change leaves no row, so the table would otherwise look complete."""
+    writer.write("clear", ("a", {"n": 1}))
+    writer.query("alter table users add check (document is not null and document ? 'n')")
+    writer.write(("b", {}))
+    writer.query("delete from mnc_set_aside_users")
+    with pytest.raises(OutOfSyncError, match="doesn't have the changes that were set aside"):
+        writer.start()
+    writer.start()
+    assert writer.table.progress == Progress()
