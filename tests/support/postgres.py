@@ -18,7 +18,10 @@ from mnc.commands.embedded.servers import free_port
 _OWNER = {"user": "postgres"} if os.getuid() == 0 else {}
 """Postgres never runs as root."""
 
-_LOGINS = "host all postgres 127.0.0.1/32 trust\nhost all all 127.0.0.1/32 scram-sha-256\n"
+_LOGINS = """local all postgres trust
+host all,replication postgres 127.0.0.1/32 trust
+host all all 127.0.0.1/32 scram-sha-256
+"""
 
 TENANT = "tenant"
 """What a managed Postgres offers: a role that may own databases and create roles. Its password is
@@ -29,15 +32,36 @@ class Postgres:
     """A server on which `postgres` needs no password, and everybody else does."""
 
     def __init__(self, programs, folder):
-        self._programs, self._folder = programs, folder
+        self.programs = programs
+        self.data = folder / "data"
         self.port = free_port()
-        options = ["--auth=trust", "--username=postgres", "--encoding=UTF8", "--no-locale"]
-        initdb = [programs / "initdb", *options, "--no-sync", folder / "data"]
-        subprocess.run(initdb, check=True, capture_output=True, cwd=folder, **_OWNER)
-        (folder / "data" / "pg_hba.conf").write_text(_LOGINS)
+        self._folder = folder
+        self.initialize()
         self.start()
         self.query(f"create role {TENANT} login createrole createdb password 'secret'")
         self.query(f"alter database postgres owner to {TENANT}")
+
+    def initialize(self):
+        """Give a stopped server a new data directory."""
+        shutil.rmtree(self.data, ignore_errors=True)
+        self.shell(
+            'initdb --auth=trust --username=postgres --encoding=UTF8 --no-locale --no-sync "$DATA"',
+            DATA=self.data,
+        )
+        (self.data / "pg_hba.conf").write_text(_LOGINS)
+
+    def shell(self, script, **variables):
+        """Run commands as the server's user, with its programs on PATH."""
+        result = subprocess.run(
+            ["/bin/bash", "-euo", "pipefail", "-c", script],
+            env={"PATH": f"{self.programs}:{os.environ['PATH']}", **variables},
+            cwd=self._folder,
+            capture_output=True,
+            text=True,
+            check=False,
+            **_OWNER,
+        )
+        assert result.returncode == 0, result.stdout + result.stderr
 
     def url(self, login="postgres", database="postgres"):
         return f"postgresql://{login}@127.0.0.1:{self.port}/{database}"
@@ -48,12 +72,12 @@ class Postgres:
     def start(self):
         options = ["-p", str(self.port), "-h", "127.0.0.1", "-k", "", "-c", "fsync=off"]
         options += ["-c", "wal_level=logical"]
-        command = [self._programs / "postgres", "-D", self._folder / "data", *options]
+        command = [self.programs / "postgres", "-D", self.data, *options]
         self._server = subprocess.Popen(command, cwd=self._folder, **_OWNER)
         self._wait_for(self.url())
 
     def _wait_for(self, url):
-        ready = [self._programs / "pg_isready", "--quiet", "--dbname", url]
+        ready = [self.programs / "pg_isready", "--quiet", "--dbname", url]
         wait_until(
             lambda: subprocess.run(ready, check=False).returncode == 0,
             timeout_s=60,
@@ -79,6 +103,11 @@ class Postgres:
                 yield url
             finally:
                 process.kill()
+
+    def stop(self):
+        """End all sessions, and shut down cleanly."""
+        self._server.send_signal(signal.SIGINT)
+        self._server.wait()
 
     def crash(self):
         """Kill all of its processes without a checkpoint, so that the next start has to recover."""

@@ -170,6 +170,16 @@ def test_the_function_behind_the_view_of_progress_reads_no_other_table(shop):
     assert shop.query(f"select complete from analytics.mnc_progress({entry})") == [(None,)]
 
 
+def _tenants(shop, columns, path=""):
+    """Return the query that the manual's macro writes for the collection `orders`."""
+    macro, _ = code_blocks("postgres-reference.md", "Merge the tenants' views")
+    query = re.search("(?s){% set query %}(.*){% endset %}", macro)[1]
+    arguments = {"tojson(columns)": json.dumps(columns), "collection": "orders", "path": path}
+    for name, value in arguments.items():
+        query = query.replace(f"{{{{ {name} }}}}", value)
+    return shop.query(query)[0][0]
+
+
 def test_the_manuals_macro_merges_tenants_with_long_names_variants_and_missing_fields(shop):
     long_tenant, long_field = "tenant_" + "x" * 55, "f" * 60
     for collection, totals in {
@@ -181,15 +191,53 @@ def test_the_manuals_macro_merges_tenants_with_long_names_variants_and_missing_f
     }.items():
         shop.start(collection)
         shop.keep(*({long_field: it, "items": [{long_field: it}]} for it in totals))
-    macro, _ = code_blocks("postgres-reference.md", "Merge the tenants' views")
-    query = re.search("(?s){% set query %}(.*){% endset %}", macro)[1]
-    columns = json.dumps({"_row_id": "text", long_field: "numeric"})
-    query = query.replace("{{ tojson(columns) }}", columns).replace("{{ collection }}", "orders")
     for path in "", "items[]":
-        ((union,),) = shop.query(query.replace("{{ path }}", path))
+        union = _tenants(shop, {"_row_id": "text", long_field: "numeric"}, path)
         totals = f"select _database, count(_row_id), sum({long_field}) from ({union}) as it"
         assert shop.query(f"{totals} group by 1 order by 1") == [
             ("tenant_a", 1, 1),
             ("tenant_c", 1, None),
             (long_tenant, 3, 2),
         ]
+
+
+def test_the_manuals_macro_fails_instead_of_leaving_values_out(shop):
+    usual = {"n": 1, "at": datetime(2024, 1, 31, tzinfo=UTC), "code": "a", "readings_count": 1}
+    shop.start("tenant_a.orders")
+    shop.keep(usual | {"readings": [1], "scores": {"math": 1, "all": [1]}, "tags": ["a"]})
+    shop.start("tenant_b.orders")
+    shop.keep(usual | {"readings": [*range(140)], "scores": {"2024": 1}, "code": 7})
+    for columns, path, problem in (
+        ({"value": "numeric"}, "readings[]", "tenant_b has readings[] within the jsonb column"),
+        ({"value": "numeric"}, "scores.all[]", "tenant_b has scores.all[] within"),
+        ({"scores__math": "numeric"}, "", "tenant_b has scores.math within"),
+        ({"at": "timestamp"}, "", "has at as timestamp with time zone, not as timestamp"),
+        ({"n": "integer"}, "", "has n as numeric, not as integer"),
+        ({"code": "varchar"}, "", "tenant_a has code as text, not as varchar"),
+        ({"code": "text"}, "", "tenant_b has code as numeric, not as text"),
+        ({"totl": "numeric"}, "", "no tenant has the column totl"),
+    ):
+        with pytest.raises(psycopg.DataError, match=re.escape(problem)):
+            _tenants(shop, columns, path)
+    assert shop.query(_tenants(shop, {"value": "text", "_position": "bigint"}, "tags[]")) == [
+        ("tenant_a", "a", 0)
+    ]
+
+
+def test_the_manuals_query_for_recent_changes_of_an_array_reads_few_pages(shop):
+    def order(key, total):
+        return {"_id": key, "total": total, "items": [{"n": it} for it in range(10)]}
+
+    shop.keep(*(order(it, 1) for it in range(3000)))
+    index, query = code_blocks("postgres-reference.md", "Recent changes of an array")
+    shop.db.execute(index)
+    ((since,),) = shop.query("select max(_synced_at)::text from analytics.orders__items")
+    shop.write(*(order(it, 2) for it in range(5)))
+    shop.db.execute("analyze")
+    query = re.sub("'.*'", f"'{since}'", query)
+    direct = f"select * from analytics.orders__items where _synced_at > '{since}'"
+    rows = sorted(shop.query(query))
+    assert (len(rows), rows) == (50, sorted(shop.query(direct)))
+    ((plans,),) = shop.query(f"explain (analyze, buffers, format json) {query}")
+    plan = plans[0]["Plan"]
+    assert plan["Shared Hit Blocks"] + plan["Shared Read Blocks"] < 150, plan

@@ -100,20 +100,22 @@ def test_the_view_of_a_new_array_inherits_security_invoker(shop, make_role):
     assert shop.is_current()
 
 
-def test_the_views_follow_a_session_that_skips_ordinary_triggers(shop, make_role):
-    """The keeper's own session may be older than the setting."""
+def test_the_views_follow_a_role_that_begins_to_skip_ordinary_triggers(shop, make_role, postgres):
+    """The keeper's own session is older than the setting."""
+    name, url = make_role("grant tenant to {0}")
     shop.keep({"_id": 1})
-    _, url = make_role(
-        "alter role {0} superuser; alter role {0} set session_replication_role = replica"
-    )
-    with psycopg.connect(url) as writer:
+    shop.log_in(url)
+    shop.keep()
+    postgres.query(f"alter role {name} set session_replication_role = replica")
+    with psycopg.connect(url, autocommit=True) as writer:
         writer.execute("""insert into orders values ('2', '{"_id": 2}', 2)""")
-    assert shop.rows() == [{"_id": 1}, {"_id": 2}]
+        shop.keep()
+        writer.execute("""insert into orders values ('3', '{"_id": 3}', 3)""")
+    assert (shop.stored_views(), len(shop.rows())) == (["orders"], 3)
 
 
 def test_views_that_have_frozen_for_a_replica_role_are_repaired(shop, make_role):
     shop.keep({"_id": 1})
-    shop.db.execute("alter table orders enable trigger user")  # as older sinks have left them
     _, url = make_role("grant tenant to {0}; alter role {0} set session_replication_role = replica")
     shop.log_in(url)
     shop.keep({"_id": 2})

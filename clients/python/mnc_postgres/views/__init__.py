@@ -14,6 +14,7 @@ grows to hold them. Where typed rows can't be kept, a view *converts* the docume
     privileges              who owns the typed rows, and who may read them
     progress_view           the view that says how current the other views are
     catalog                 the recorded plans, which change together with their views
+    unrecorded              the views that a copy of the schema has left without their plans
     reports                 when a view can change without harming a report
     tuning                  removing the statistics and the index of older sinks
     conversions, quoting    the SQL that converts a value, and that quotes a name

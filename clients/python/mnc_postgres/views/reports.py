@@ -48,16 +48,21 @@ class ViewLocks:
     def __init__(self) -> None:
         self._failed = dict[str, _Attempt]()
 
+    async def require_chance(self, connection: Connection, view: str) -> set[str]:
+        """Return a view's readers. Raises BusyViewError if one has defeated the last attempt."""
+        readers = {it for (it,) in await fetch(connection, _READERS, view)}
+        if view in self._failed and readers & self._failed[view].readers:
+            raise BusyViewError
+        return readers
+
     async def lock(self, connection: Connection, view: str) -> None:
         """Lock a view until the transaction ends. Raises BusyViewError and LockNotAvailable.
 
         A transaction may only lock one view, or it could deadlock with a report that joins two.
         """
-        readers = {it for (it,) in await fetch(connection, _READERS, view)}
+        readers = await self.require_chance(connection, view)
         wait_s = _FIRST_WAIT_S
         if earlier := self._failed.get(view):
-            if readers & earlier.readers:
-                raise BusyViewError
             wait_s = min(wait_s + time.monotonic() - earlier.at_s, _MAX_WAIT_S)
         self._failed[view] = _Attempt(readers, time.monotonic())
         # LOCK TABLE would also lock the view's table, and so make the sink wait.
