@@ -13,6 +13,7 @@ The fixtures of development builds have the older forms that still need a reader
 | `typed-rows` | views of typed rows, with their triggers |
 | `typed-versions` | typed rows with their table of versions |
 | `remembered-workers` | the record of a stream's workers; see `test_workers.py` |
+| `worker-backlogs` | that record with MongoDB's address and the workers' progress |
 | `tenant-moves` | a change of tenant as three messages, and what `mnc wait` and a glob store |
 
 The markers of 0.1.0 to 0.4.0 have no `partitionHistory`.
