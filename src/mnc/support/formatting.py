@@ -25,16 +25,16 @@ def format_bytes(size: int) -> str:
 
 
 def format_duration(seconds: float) -> str:
-    """Format a duration in one unit, from milliseconds to days."""
+    """Format a duration in one unit, from milliseconds to days, such as `2 min` or `2.5 h`."""
     if round(seconds, 3) < 1:
         return f"{seconds * 1000:.3g} ms"
     if seconds < 2 * _MINUTE_S:
         return f"{seconds:.3g} s"
     if seconds < 2 * _HOUR_S:
-        return f"{seconds / _MINUTE_S:.3g} min"
+        return f"{seconds / _MINUTE_S:.0f} min"
     if seconds < 2 * _DAY_S:
-        return f"{seconds / _HOUR_S:.3g} h"
-    return f"{seconds / _DAY_S:.4g} days"
+        return f"{round(seconds / _HOUR_S, 1):g} h"
+    return f"{round(seconds / _DAY_S, 1):g} days"
 
 
 def format_version(version: tuple[int, ...]) -> str:
