@@ -15,5 +15,5 @@ instances that both believe they own a collection cause no duplicates.
     transport.py         sends those messages over core NATS
     storage.py           stores the Raft state in SQLite
     status.py            the cluster's part of `/status` and of the metrics
-    status_exchange.py   fetches the status of the other instances' collections
+    status_exchange.py   fetches the other instances' collections and problems
 """

@@ -142,6 +142,9 @@ class ClusterStatus(TypedDict):
 
     node: str
     group: str | None
+    waits_to_join: NotRequired[bool]
+    """Whether the process has yet to join. Until then, it doesn't know the cluster's collections,
+    and the `members` and the `assignment` are only as recent as the snapshot on its disk."""
     role: NotRequired[str]
     term: NotRequired[int]
     leader: NotRequired[str | None]
@@ -275,6 +278,6 @@ class Status(TypedDict):
     ready: bool
     collections: list[CollectionStatus]
     other_collections: NotRequired[list[CollectionStatus]]
-    """The collections that other instances own."""
+    """The collections that other instances own, and those that are between two owners."""
     released_collections: NotRequired[list[CollectionStatus]]
     """The retired collections that have dead letters."""

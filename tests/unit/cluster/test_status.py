@@ -160,6 +160,15 @@ def test_the_moves_metric_counts_gained_and_lost_collections(registry, telemetry
     assert value("mnc_cluster_owned_collections") == 0
 
 
+def test_a_process_that_has_yet_to_join_owns_none_of_its_predecessors_collections(
+    registry, telemetry
+):
+    """Its disk may still assign them to it, while another instance has long taken them over."""
+    telemetry.note(_VIEW, has_joined=False)
+    assert registry.get_sample_value("mnc_cluster_owned_collections") == 0
+    assert registry.get_sample_value("mnc_cluster_moves_total", {"direction": "gained"}) == 0
+
+
 def _in_term(term, leader, *, role=Role.FOLLOWER):
     return replace(_VIEW, soft_state=SoftState(term=term, role=role, leader=leader))
 

@@ -7,7 +7,7 @@ import pytest
 import trio
 from tests.fakes.virtual_time import virtual_time
 
-from mnc.cluster.status_exchange import StatusExchange, in_parts
+from mnc.cluster.status_exchange import Reply, StatusExchange, in_parts
 
 
 def test_status_items_are_packed_into_messages_up_to_the_size_limit():
@@ -29,11 +29,11 @@ class SlowReply:
         self._pause_s = pause_s
 
     @asynccontextmanager
-    async def subscription(self, _subject, receive):
+    async def subscription(self, subject, receive):
         async def reply():
             for data in self._messages:
                 await trio.sleep(self._pause_s)
-                receive(SimpleNamespace(subject="inbox.b", data=data))
+                receive(SimpleNamespace(subject=subject.replace(">", "b"), data=data))
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(reply)
@@ -60,7 +60,9 @@ async def test_the_timeout_for_a_status_reply_is_extended_while_parts_keep_arriv
     The peer normally waits 1 s for the reply, but waits up to 3 s while messages keep arriving.
     """
     session = SlowReply(parts=parts, pause_s=pause_s)
-    exchange = StatusExchange(session, subject="status", node="a", collections=list)
+    exchange = StatusExchange(
+        session, subject="status", node="a", name="mnc-0", collections=list, problems=None
+    )
     began = trio.current_time()
-    assert await exchange.ask({"b"}) == ({"b": [{}] * parts} if is_complete else {})
+    assert await exchange.ask({"b"}) == {"b": Reply([{}] * parts) if is_complete else None}
     assert trio.current_time() - began == pytest.approx(waited_s)

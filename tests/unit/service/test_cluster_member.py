@@ -4,10 +4,13 @@ import pytest
 
 from mnc.cluster.replicated_state import Assignment, ClusterState, Member
 from mnc.cluster.status import ClusterView
+from mnc.cluster.status_exchange import Reply
 from mnc.config import Selections, Settings
 from mnc.model import Epoch, GroupId, Namespace
+from mnc.problems import Kind, Problem
 from mnc.raft import Configuration, NodeId, Role, SoftState
 from mnc.service.cluster_member import AssignedKeys, WatchedCollections, other_collections
+from mnc.telemetry.status import as_trouble
 
 _SELECTIONS = Selections.of(["users", "orders_*", "!orders_old"], home="shop")
 
@@ -143,9 +146,11 @@ def known_to_a(**owners):
     )
 
 
-def merged(view, answers):
-    """Return the status of the other instances' collections by name."""
-    return {it["collection"]: it for it in other_collections(view, answers, _KEYS)}
+def merged(view, answers, own=()):
+    """Return the status of the other collections by name. An answer of None is a silent peer."""
+    replies = {node: None if said is None else Reply(said) for node, said in answers.items()}
+    found = other_collections(view, replies, _KEYS, own={*own})
+    return {it["collection"]: it for it in found}
 
 
 def status(name, **other):
@@ -160,7 +165,7 @@ def test_the_status_of_a_remote_collection_comes_from_its_current_owner():
     view = known_to_a(users=B, crm__users=C, orders=A)
     paused = status("crm.users", state="paused")
     answers = {B: [status("shop.users"), status("crm.users")], C: [paused]}
-    assert merged(view, answers) == {
+    assert merged(view, answers, own=["shop.orders"]) == {
         "crm.users": {**paused, "owner": "c"},
         "shop.users": {**status("shop.users"), "owner": "mnc-1"},
     }
@@ -168,7 +173,7 @@ def test_the_status_of_a_remote_collection_comes_from_its_current_owner():
 
 def test_collections_of_an_unresponsive_owner_are_listed_as_unknown():
     """The status names the owner in a warning, instead of omitting its collections."""
-    (found,) = merged(known_to_a(users=B), {C: []}).values()
+    (found,) = merged(known_to_a(users=B), {B: None, C: []}).values()
     assert (found["state"], found["owner"]) == ("unknown", "mnc-1")
     assert (
         "the instance that owns the collection, mnc-1, doesn't answer; if this persists"
@@ -177,10 +182,32 @@ def test_collections_of_an_unresponsive_owner_are_listed_as_unknown():
     assert [it["level"] for it in found["troubles"]] == ["warning"]  # it may still be healthy
 
 
-def test_a_collection_that_its_owner_does_not_report_yet_is_shown_as_starting():
-    """The new owner replied to the status request before it learned of the assignment."""
-    (found,) = merged(known_to_a(users=B), {B: []}).values()
+@pytest.mark.parametrize("answers", [{B: []}, {}], ids=["replied before", "joined since"])
+def test_a_collection_that_its_owner_does_not_report_yet_is_shown_as_starting(answers):
+    """The replies are older than the assignment."""
+    (found,) = merged(known_to_a(users=B), answers).values()
     assert (found["state"], found["reason"]) == ("starting", "shop.users is starting")
+
+
+@pytest.mark.parametrize(
+    ("kind", "state"), [(Kind.STOPPING, "starting"), (Kind.POSITION_LOST, "stopped")]
+)
+def test_a_lane_that_a_shutdown_has_ended_is_not_shown_as_a_failure(kind, state):
+    """Otherwise each rolling restart would show that a third of the collections can't publish."""
+    stopped = status("shop.users", state="stopped", troubles=[as_trouble(Problem(kind))])
+    (found,) = merged(known_to_a(users=B), {B: [stopped]}).values()
+    assert found["state"] == state
+
+
+def test_a_collection_whose_lane_still_drains_here_is_not_listed_for_its_new_owner_too():
+    assert merged(known_to_a(users=B), {B: [status("shop.users")]}, own=["shop.users"]) == {}
+
+
+def test_a_collection_that_this_instance_has_relinquished_is_listed_for_its_heir():
+    view = known_to_a(users=A)
+    view.state.assignments["users"] = Assignment(owner=A, epoch=Epoch(1), heir=B)
+    (found,) = merged(view, {B: []}).values()
+    assert (found["state"], found["owner"]) == ("starting", "mnc-1")
 
 
 def test_a_collection_is_listed_once_after_the_default_database_changes():
@@ -190,5 +217,7 @@ def test_a_collection_is_listed_once_after_the_default_database_changes():
     `crm`, `crm.leads` becomes `leads`. Both names can be assigned for a while.
     """
     view, keys = known_to_a(crm__leads=B, leads=C), AssignedKeys(_settings("crm", "leads"))
-    found = other_collections(view, {B: [], C: [status("crm.leads")]}, keys)
+    found = other_collections(
+        view, {B: Reply([]), C: Reply([status("crm.leads")])}, keys, own=set()
+    )
     assert list(found) == [status("crm.leads", owner="c")]

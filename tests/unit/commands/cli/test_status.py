@@ -201,6 +201,13 @@ def test_terminal_output_lists_problems_first():
     ]
 
 
+def test_an_instance_that_waits_to_join_does_not_claim_to_have_no_collections():
+    cluster = {"node": _A, "group": None, "waits_to_join": True}
+    status = {**_ALONE, "collections": [], "cluster": cluster}
+    assert "cluster\tstate\twaiting to join" in _lines(status)
+    assert "unknown while this instance waits to join its cluster" in _shown(status)
+
+
 def test_terminal_output_shows_raft_details_only_on_request():
     """Without --raft, one line summarizes the cluster."""
     status = {**_ALONE, "cluster": _FORMED}
