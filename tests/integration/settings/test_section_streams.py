@@ -122,7 +122,8 @@ def test_dead_letters_explains_why_a_collection_has_none_in_the_default_stream(s
         )
         assert f"set NATS_STREAM_NAME={split.stream}" in elsewhere.stderr
         assert "did you mean 'users'?" in misspelled.stderr
-        assert healthy.stderr == "mnc: there are no dead letters\n"
+        default = split.deployment.stream
+        assert healthy.stderr == f"mnc: there are no dead letters in stream {default}\n"
         assert {(it.returncode, it.stdout) for it in (elsewhere, misspelled, healthy)} == {(0, "")}
 
 

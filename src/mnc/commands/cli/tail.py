@@ -33,6 +33,7 @@ from mnc.nats.markers.event_location import EventLocation, locate_changed_subjec
 from mnc.nats.read.event_parsing import ShownEvent
 from mnc.nats.read.lookup import MessageLookup
 from mnc.nats.read.tail import MessageSource, StreamFollower
+from mnc.support.formatting import format_names
 
 _ANSWER_S = 5.0
 
@@ -97,6 +98,9 @@ def tail(
     filters: Sequence[str] = all_events(stream)
     # Only old events can have the subjects of an earlier NATS_SUBJECT.
     find = partial(_find, settings, subjects, collection, waits=until_now)
+    if collection is None and len(settings.streams) > 1:
+        others = format_names(settings.streams[1:])
+        tell(f"showing stream {stream}; for {others}, set NATS_STREAM_NAME to that stream's name")
     is_filtered = collection is not None or document_id is not None
     found = trio.run(find) if is_filtered and start is not None else ()
     changed = [location for location in found if location.subject_has_changed]

@@ -3,6 +3,7 @@
 from collections.abc import AsyncIterator, Callable, Sequence
 
 from mnc.config import Settings
+from mnc.config.stream_commands import mnc_for_stream
 from mnc.encode.subject import dead_letter_subject
 from mnc.errors import NatsRefusedError
 from mnc.model import StreamSeq
@@ -12,6 +13,11 @@ from mnc.nats.markers.event_location import (
 )
 from mnc.nats.read.lookup import MessageLookup, omitted_bytes
 from mnc.nats.read.tail import StreamFollower
+
+
+def own_command(settings: Settings) -> str:
+    """Return `mnc dead-letters` as a remedy must spell it to reach the same stream again."""
+    return f"{mnc_for_stream(settings, settings.nats_stream_name)} dead-letters"
 
 
 def location_of(settings: Settings, collection: str) -> EventLocation:

@@ -70,7 +70,7 @@ async def _losses(kind):
 
 async def _dead_letters():
     watch = DeadLetterWatch(_SETTINGS, None, AsyncValue(_SETTINGS.selections))
-    watch.collections = [*map(ns, _NAMES)]
+    watch._by_stream = {"cs": [*map(ns, _NAMES)]}
     return watch.problems()
 
 
