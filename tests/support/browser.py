@@ -149,6 +149,25 @@ class Tab:
 
         self._do(click_twice())
 
+    def resize(self, width, height):
+        self._is_plain = False
+        self._do(self._page.set_viewport_size({"width": width, "height": height}))
+
+    def widths(self, selector):
+        script = "all => all.map(it => it.offsetWidth)"
+        return self._do(self._page.locator(selector).evaluate_all(script))
+
+    def cut_off(self, selector):
+        """Return the texts of the elements whose content is wider or higher than they are."""
+        script = """all => all.filter(
+            it => it.scrollWidth > it.clientWidth || it.scrollHeight > it.clientHeight
+        ).map(it => it.innerText)"""
+        return self._do(self._page.locator(selector).evaluate_all(script))
+
+    def is_dimmed(self, selector):
+        script = "it => getComputedStyle(it).opacity < 1"
+        return self._do(self._page.locator(selector).evaluate(script))
+
     def check(self, label, *, is_checked):
         self._do(self._page.get_by_label(label, exact=True).set_checked(is_checked))
 

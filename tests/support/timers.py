@@ -29,8 +29,9 @@ TIMERS = {
     },
     "freshness": {"service.freshness._INTERVAL_S": 0.3, "service.freshness._NO_RESPONDERS_S": 0.2},
     "latest events": {"service.http.latest_events._REREAD_S": 0.5},
+    "lingering incidents": {"service.health.problem_tracker._ENDED_AFTER_S": 3600},
     "leftover notices": {"service.problem_notices._SETTLED_S": 10},
-    "no retirements": {"service.retirement_loop._RETIRE_AFTER_S": 3600},  # the one long value
+    "no retirements": {"service.retirement_loop._RETIRE_AFTER_S": 3600},
     "notices": {
         "service.notices._INTERVAL_S": 0.5,
         "service.notices._LASTING_S": 6,

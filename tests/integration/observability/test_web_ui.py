@@ -1,6 +1,7 @@
 """The web UI of a real service, in Chromium. All tests share the browser and the servers."""
 
 import re
+import shlex
 import subprocess
 import sys
 from datetime import UTC, datetime
@@ -10,9 +11,12 @@ from pathlib import Path
 import httpx
 import pytest
 from tests.support.cluster import Cluster
+from tests.support.deployment import TOKENS
+from tests.support.forked import run_mnc
 from tests.support.http_client import HTTP_OPTIONS
 from tests.support.jetstream import ask_jetstream
 from tests.support.servers import failing
+from tests.support.soak import NIGHTLY
 from tests.support.waiting import wait_until
 
 _KEY = "a-token-for-tests"
@@ -48,6 +52,25 @@ def _poll_until(tab, text, *, within):
         return text in "\n".join(tab.texts(within))
 
     wait_until(is_shown, what=f"{text!r} in {within}")
+
+
+def _erase(deployment, document_id):
+    """Erase the history of a user as the manual says."""
+    tail = ("tail", "--from", "start", "--until-now", "--collection", "users", "--id", document_id)
+    subprocess.run(
+        [sys.executable, _ERASE, deployment.nats_url],
+        input=deployment.run(*tail, "--json").stdout.encode(),
+        env={"NATS_STREAM_NAME": deployment.stream},
+        check=True,
+    )
+
+
+def _paste(deployment, command):
+    """Run a suggested command, which may begin with a variable, as a shell would."""
+    words = shlex.split(command)
+    program = words.index("mnc")
+    variables = dict(word.split("=") for word in words[:program])
+    return run_mnc(*words[program + 1 :], env=deployment.settings | variables, timeout_s=60)
 
 
 def test_pause_and_resume_do_what_was_clicked_whatever_happens_elsewhere(deploy, open_tab):
@@ -171,6 +194,7 @@ def test_an_outage_of_mongodb_stalls_the_rows_and_a_failure_outlives_its_dialog(
     assert tab.texts("#rows .state") == ["stalled"]
     tab.click("Dismiss")
     tab.misses("The request to resume")
+    assert tab.focused() == "1 of 1 collection can't publish"
 
 
 def test_a_pause_without_an_answer_is_not_reported_as_failed(deploy, open_tab):
@@ -311,14 +335,9 @@ def test_an_open_document_stays_and_an_erased_one_goes(deploy, open_tab):
     tab.sees("paused while open", within="#events")
     tab.toggle_details()
     _poll_until(tab, "bob", within="#stored")
+    assert tab.focused() == "Latest events"  # newer events have displaced the closed one
 
-    tail = ("tail", "--from", "start", "--until-now", "--collection", "users", "--id", "bob")
-    subprocess.run(
-        [sys.executable, _ERASE, deployment.nats_url],
-        input=deployment.run(*tail, "--json").stdout.encode(),
-        env={"NATS_STREAM_NAME": deployment.stream},
-        check=True,
-    )
+    _erase(deployment, "bob")
     wait_until(lambda: "bob" not in connector.get("/page.json").text, what="the erasure")
     tab.poll()
     tab.misses("bob")
@@ -328,6 +347,188 @@ def test_an_open_document_stays_and_an_erased_one_goes(deploy, open_tab):
     users.drop()
     _poll_until(tab, "drop", within="#stored")
     assert tab.texts("#stored summary")[:3] == ["payload", "k:null", "29"]
+
+
+@pytest.mark.parametrize("hold", ["an open payload", "Live off"])
+def test_an_erased_document_leaves_a_list_that_is_held_and_the_others_stay(deploy, open_tab, hold):
+    deployment = deploy(collections=["users"], HTTP_SHOW_DOCUMENTS="true")
+    connector, users = deployment.start_ready(), deployment.db["users"]
+    users.insert_many([{"_id": "ann", "city": "Paris"}, {"_id": "bob", "city": "Rome"}])
+    tab = open_tab(_url(connector))
+    _poll_until(tab, "bob", within="#stored")
+    if hold == "Live off":
+        tab.check("Live", is_checked=False)
+    else:
+        tab.toggle_details()
+    users.insert_many({"_id": it} for it in range(30))  # the instance no longer lists either
+    wait_until(lambda: '"29"' in connector.get("/page.json").text, what="the newer events")
+    for _ in range(20):
+        tab.poll()
+    wait_until(lambda: tab.texts("#stored summary") == ["bob", "ann"], what="both to be confirmed")
+
+    connector.pause()  # nobody can confirm that the documents still exist
+    tab.skip(30)
+    tab.misses("bob")
+    tab.misses("Rome")
+    connector.resume()
+    wait_until(lambda: tab.texts("#stored summary") == ["bob", "ann"], what="both to be back")
+
+    _erase(deployment, "bob")
+    tab.skip(10)
+    wait_until(lambda: tab.count("#stored li") != 2, what="the erased event to go")
+    tab.misses("bob")
+    if hold == "Live off":
+        assert tab.texts("#stored summary") == ["ann"]
+
+
+def test_the_commands_for_a_dead_letter_work_in_a_sections_stream(
+    deploy, open_tab, start_own_nats, tmp_path
+):
+    """The operator pastes each command that the web UI or another command suggests."""
+    config = tmp_path / "mnc.toml"
+    config.write_text('[[collections]]\nmatch = "orders"\nnats_stream_name = "audit"\n')
+    deployment = deploy(
+        collections=["users", "orders"],
+        nats_server=start_own_nats(),
+        MNC_CONFIG=str(config),
+        NATS_OVERSIZE="deadletter",
+        MONGO_WATCH_OPERATIONS="insert,update,replace",  # so that a deleted order's letter is kept
+    )
+    connector, orders = deployment.start_ready(), deployment.db["orders"]
+    orders.insert_many({"_id": name, "text": "x" * 10_000_000} for name in ("huge", "deleted"))
+    tab = open_tab(_url(connector))
+    _poll_until(tab, "2 dead letters", within="#rows")
+    show, retry = [it for it in tab.texts("#troubles code") if "dead-letters" in it]
+    assert "huge" in _paste(deployment, show).stdout
+    for plain in (
+        "mnc dead-letters",
+        "mnc dead-letters retry --all",
+        "mnc dead-letters discard --all",
+    ):
+        assert f"stream audit has 2 dead letters; run `{show}`" in _paste(deployment, plain).stderr
+    assert (
+        "for audit, set NATS_STREAM_NAME"
+        in _paste(deployment, "mnc tail --from start --until-now").stderr
+    )
+    verify = f"MONGO_WATCH_OPERATIONS= mnc verify orders --state-dir {tmp_path / 'verify'}"
+    assert f"`{retry} --collection orders`" in _paste(deployment, verify).stdout
+
+    orders.update_one({"_id": "huge"}, {"$set": {"text": "small"}})
+    orders.delete_one({"_id": "deleted"})
+    assert f"`{show}` lists" in _paste(deployment, f"{show} retry 999").stderr
+    retried = _paste(deployment, retry)
+    assert "orders: published again" in retried.stdout
+    (discard,) = re.findall("`([^`]*dead-letters discard[^`]*)`", retried.stderr)
+    assert _paste(deployment, discard).stdout == "removed 1 dead letter\n"
+    tab.misses("dead letter", within="#rows")
+
+
+def test_names_and_notes_are_readable_at_every_width(deploy, open_tab):
+    deployment = deploy(collections=["customer_subscriptions", "users"], HTTP_ADMIN_TOKEN=_KEY)
+    tab = open_tab(f"{_url(deployment.start_ready())}#{_KEY}")
+    tab.sees("Sign out")
+    _poll_until(tab, "the collection doesn't exist", within="#rows .note")
+    for width in sorted({*range(320, 1401, 60), 865, 1024, 1217}):
+        tab.resize(width, 768)
+        assert min(tab.widths("#rows th")) >= min(width / 2, 240), width
+        assert tab.overflowing("html, #rows td") + tab.cut_off("#rows .note") == [], width
+
+
+def test_the_answer_to_a_request_is_in_view_on_a_phone_in_landscape(deploy, open_tab):
+    """The dialog is higher than the screen. The request fails because the session has ended."""
+    deployment = deploy(collections=["users"], HTTP_ADMIN_TOKEN=_KEY)
+    landscape = {"viewport": {"width": 640, "height": 300}, "has_touch": True}
+    tab = open_tab(f"{_url(deployment.start_ready())}#{_KEY}", **landscape)
+    tab.click(f"Actions for {deployment.database}.users")
+    before = tab.text_boxes("#actions [value=pause]")
+    tab.clear_cookies()
+    tab.click("Pause")
+    tab.sees("Sign in first", within="#actions")
+    tab.sees("Your session has ended", within="#actions")
+    assert tab.covered("#actions :is([role=status], [value=pause]), #expired button") == []
+    assert tab.text_boxes("#actions [value=pause]") == before
+    tab.click("Sign in again")
+    tab.fill("HTTP_ADMIN_TOKEN", _KEY)
+    tab.press("Enter")
+    tab.misses("Sign in", within="#actions")
+
+
+@pytest.mark.short_timers("problems", "lingering incidents", "watches", "retries")
+@pytest.mark.parametrize("server", ["NATS", pytest.param("MongoDB", marks=NIGHTLY)])
+def test_a_cluster_is_healthy_after_an_outage_whatever_its_stored_reports_say(
+    deploy, open_tab, request, tmp_path, server
+):
+    """The timers make the reports keep the outage for an hour, instead of twenty seconds."""
+    start = request.getfixturevalue("start_own_nats" if server == "NATS" else "start_own_mongod")
+    running = start(tmp_path / server)
+    deployment = deploy(
+        collections=["users", "orders", "carts"],
+        **{"nats_server" if server == "NATS" else "mongod": running},
+    )
+    for name in deployment.collections:
+        deployment.db.create_collection(name)
+    cluster = Cluster(deployment, folder=tmp_path)
+    cluster.wait_working()
+    tab = open_tab(_url(cluster.instances[0]))
+    running.kill()
+    _poll_until(tab, f"{server} can't be reached", within="#troubles")
+    for instance in cluster.instances.values():
+        instance.wait_for_log("problem.began")
+    start(tmp_path / server, port=running.port)
+    cluster.wait_working()
+
+    def is_reported_by_all():
+        reports = deployment.db[TOKENS].find_one({"_id.kind": "instances"})["reportsById"]
+        return sum(bool(report["problems"]) for report in reports.values()) == 3
+
+    wait_until(is_reported_by_all, what="the outage in each stored report")
+    _poll_until(tab, "Healthy", within="#verdict")
+    for _ in range(10):
+        tab.poll()
+        tab.misses(f"{server} can't be reached")
+
+
+@pytest.mark.parametrize("total", [60, pytest.param(299, marks=NIGHTLY)])
+def test_a_restart_never_changes_the_total_and_an_instance_without_nats_waits_to_join(
+    deploy, open_tab, start_own_nats, tmp_path, total
+):
+    server = start_own_nats(tmp_path / "nats")
+    deployment = deploy(collections=[f"c{it:03}" for it in range(total)], nats_server=server)
+    cluster = Cluster(deployment, folder=tmp_path)
+    cluster.wait_working()
+    tab = open_tab(_url(cluster.instances[0]))
+    _poll_until(tab, str(total), within="#found")
+    names = [f"{deployment.database}.{it}" for it in deployment.collections]
+
+    def share_of_instance_1():
+        tab.poll()
+        assert tab.texts("#found") == [str(total)]
+        for number in (0, 2):
+            status = cluster.instances[number].get("/status").json()
+            listed = status["collections"] + status["other_collections"]
+            assert sorted(it["collection"] for it in listed) == names
+        return sum((it.get("owner"), it["state"]) == ("mnc-1", "capturing") for it in listed)
+
+    cluster.instances[1].request_end()
+    wait_until(lambda: not share_of_instance_1(), what="the others to take over")
+    wait_until(lambda: not cluster.instances[1].is_alive, what="its exit")
+    cluster.start(1)
+    wait_until(lambda: share_of_instance_1() >= total // 3, what="its share to move back")
+
+    server.kill()
+    cluster.kill(1)
+    waiting = cluster.start(1)
+    tab.go(_url(waiting))
+    _poll_until(tab, "NATS can't be reached", within="#troubles")
+    tab.sees("Waiting to join the cluster", within="#verdict")
+    tab.misses("single instance")
+    assert tab.texts("#found") == [""]
+    assert (
+        "cluster\tstate\twaiting to join" in deployment.run("status", "--url", _url(waiting)).stdout
+    )
+    start_own_nats(tmp_path / "nats", port=server.port)
+    _poll_until(tab, str(total), within="#found")
+    tab.misses("Waiting to join")
 
 
 @pytest.mark.short_timers("quiet checkpoints")
@@ -342,8 +543,10 @@ def test_a_lost_stream_never_looks_healthy_and_its_period_is_in_local_time(
     tab = open_tab(_url(connector), timezone_id="Asia/Kolkata")
     _poll_until(tab, "1 replica", within="#usage")
     _poll_until(tab, "insert", within="#stored")
+    assert not tab.is_dimmed("#streams")
     server.kill()
     _poll_until(tab, "Nothing can be published", within="#verdict")
+    assert tab.is_dimmed("#streams")
     start_own_nats(port=server.port)
 
     def shows_the_loss():
@@ -381,7 +584,7 @@ def test_a_cluster_tells_its_outages_apart(deploy, open_tab, start_own_nats, tmp
     tab.sees("start the missing instances", within="#troubles")
 
 
-def test_the_filter_ignores_the_ports_of_owners_and_the_last_rows_get_the_focus(
+def test_the_filter_prefers_names_to_owners_and_the_last_rows_get_the_focus(
     deploy, open_tab, tmp_path
 ):
     deployment = deploy(collections=[f"c{number:02}" for number in range(60)])
@@ -407,7 +610,11 @@ def test_the_filter_ignores_the_ports_of_owners_and_the_last_rows_get_the_focus(
     # The database's random name may have these digits too.
     expected = [it for it in names if "47" in it][:50]
     wait_until(lambda: tab.texts("#rows .name") == expected, what="the matching rows")
+    tab.fill("Filter collections by name", "st:4702")
+    _poll_until(tab, "20 of 60", within="#found")
     tab.fill("Filter collections by name", "host")
+    wait_until(lambda: tab.texts("#found") == ["60"], what="the collections of all owners")
+    tab.fill("Filter collections by name", "elsewhere")
     tab.sees("No collection matches the filter")
     tab.fill("Filter collections by name", "host:4701")
     _poll_until(tab, "20 of 60", within="#found")

@@ -14,6 +14,7 @@ import pytest
 import trio
 from tests.fakes.values import worker_status
 from tests.stage.service.http.serving import FakeProbes, admin, collection, start_server, stuck
+from tests.support.waiting import wait_until
 
 from mnc.errors import (
     NatsUnavailableError,
@@ -63,6 +64,7 @@ class FakeEvents:
         said = ["insert orders", "update stock", "update customers", "update stock", "delete carts"]
         return [
             StoredEvent(
+                stream="cs",
                 stream_seq=each,
                 stored_at_s=1772442847 + each / 2,
                 collection=f"shop.{said[each % 5].split()[1]}",
@@ -127,7 +129,7 @@ def test_a_healthy_connector_fills_every_panel(open_tab):
     ]
     stream = {"stream": "cs", "oldest_event_age_s": 7 * 86400, "full_in_s": None, **usage}
     with serving(FakeProbes(lanes=lanes, state={"streams": [stream]}), events=FakeEvents()) as url:
-        tab = open_tab(url, viewport={"width": 1100, "height": 770})
+        tab = open_tab(url, viewport={"width": 1240, "height": 770})
         tab.sees("4 collections, no problems", within="#health")
         tab.sees("cs 2 GiB", within="#usage")
         tab.sees("shop.orders", within="#stored")
@@ -349,6 +351,50 @@ def test_a_pasted_address_signs_in_or_says_why_not(open_tab):
         tab.sees("HTTP_ADMIN_TOKEN isn't set", within="#sign-in")
 
 
+def test_an_address_that_names_a_section_opens_it_and_is_not_taken_for_a_token(open_tab):
+    usage = {"bytes": 1, "payload_bytes": 0, "oldest_event_age_s": 1, "full_in_s": None}
+    stream = {"stream": "cs", "replicas": 1, "workers": [worker_status("mailer", "c1")], **usage}
+    lanes = [collection(f"shop.c{number}") for number in range(50)]
+    with serving(FakeProbes(lanes=lanes, state={"streams": [stream]}), admin=admin(KEY)) as url:
+        tab = open_tab(f"{url}#workers")
+        tab.sees("mailer", within="#workers")
+        assert tab.covered("#workers-title") == []
+        assert (tab.address(), tab.count("dialog[open]")) == (f"{url}#workers", 0)
+
+
+def test_the_focus_stays_with_a_row_that_moves_and_near_one_that_leaves(open_tab):
+    """Only 50 rows are listed, so a collection leaves the list when its problem ends."""
+    healthy = [collection(f"shop.c{number:02}") for number in range(60)]
+    probes = FakeProbes(lanes=healthy)
+
+    def put_first(*numbers):
+        probes.lanes = [*healthy]
+        for number in numbers:
+            probes.lanes[number] = collection(f"shop.c{number:02}", "paused")
+        tab.poll()
+        tab.sees(f"shop.c{min(numbers):02}", within="#rows tr:first-child")
+
+    with serving(probes, admin=admin(KEY)) as url:
+        tab = open_tab(f"{url}#{KEY}")
+        tab.sees("Actions", within="#rows tr:first-child")
+        tab.select("#rows tr:nth-child(9) .name")
+        tab.focus("Actions for shop.c03")
+        put_first(8, 59)
+        assert tab.count(':focus[aria-label="Actions for shop.c03"]') == 1
+        tab.focus("Actions for shop.c59")
+        put_first(58)
+        assert tab.focused() == "Collections"
+        tab.click("Actions for shop.c58")
+        put_first(57)
+        tab.press("Escape")
+        wait_until(lambda: tab.focused() == "Collections", what="the focus to return")
+        tab.click("Actions for shop.c57")
+        put_first(56)
+        put_first(57)
+        tab.press("Escape")
+        wait_until(lambda: tab.count(':focus[value="shop.c57"]'), what="the focus on the new row")
+
+
 def test_the_layout_fits_a_phone_screen(open_tab):
     """Large numbers and admin buttons don't overflow. The test signs in by a token in the URL."""
     busy = Recent(per_s=123_456.7, counts=[5] * 30)
@@ -366,7 +412,7 @@ def test_the_layout_fits_a_phone_screen(open_tab):
         assert tab.overflowing("html, tbody td") == []
 
 
-@pytest.mark.parametrize("width", [360, 1000])
+@pytest.mark.parametrize("width", [360, 1240])
 def test_a_long_operation_name_stays_on_one_line(open_tab, width):
     """`snapshotEnd` neither wraps nor overflows its column, even next to a long document id."""
     events = FakeEvents(document_id="7" * 200, payload="{}")

@@ -9,7 +9,7 @@ from starlette.responses import Response
 
 _FILES: Final = Path(__file__).with_name("static")
 
-ASSETS: Final = ("web_ui.css", "web_ui.js", "actions.js", "dom.js", "text.js")
+ASSETS: Final = ("web_ui.css", "web_ui.js", "actions.js", "dom.js", "events.js", "text.js")
 """The files that web_ui.html loads."""
 
 _MEDIA_TYPES: Final = {".html": "text/html", ".css": "text/css", ".js": "text/javascript"}

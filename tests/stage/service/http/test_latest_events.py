@@ -2,6 +2,7 @@
 
 from contextlib import asynccontextmanager
 from functools import partial
+from types import SimpleNamespace
 
 import pytest
 import trio
@@ -12,7 +13,7 @@ from mnc.encode.subject import StreamSubjects
 from mnc.errors import NatsUnavailableError
 from mnc.model import Namespace, StreamSeq
 from mnc.nats.connection.stream_api import StreamMessage
-from mnc.service.http.latest_events import FollowedEvents
+from mnc.service.http.latest_events import EventKey, FollowedEvents, FollowedStream
 
 
 class Stream:
@@ -22,11 +23,19 @@ class Stream:
         self.rate = rate
         self.batches = self.opened = 0
         self.is_down = False
+        self.lookup_s = 0.1
 
     async def follow(self):
         await trio.lowlevel.checkpoint()
         self.opened += 1
         return self
+
+    async def message_at(self, stream_seq):
+        """Find the messages with even numbers, which were stored at the time of their number."""
+        await trio.sleep(self.lookup_s)
+        if self.is_down:
+            raise NatsUnavailableError("no connection")
+        return None if stream_seq % 2 else SimpleNamespace(stored_at_s=float(stream_seq))
 
     async def next_batch(self):
         await trio.sleep(0.1)
@@ -48,7 +57,7 @@ class Stream:
 @asynccontextmanager
 async def following(stream, *, shows_documents=False):
     events = FollowedEvents(
-        [stream.follow],
+        {"cs": FollowedStream(stream.follow, getattr(stream, "message_at", None))},
         read_subject=StreamSubjects("cs").read,
         namespace_of=partial(Namespace.of, home="shop"),
         shows_documents=shows_documents,
@@ -179,3 +188,25 @@ async def test_no_event_is_kept_for_the_next_visitor():
 async def test_a_slow_read_reaches_the_newest_event():
     async with following(StoredStream(90)) as events:
         assert (await _poll(events, 110))[-1][0] == 90
+
+
+@virtual_time
+async def test_a_held_event_counts_as_stored_only_if_its_own_stream_has_that_very_message():
+    expected = {
+        EventKey("cs", 2, 2.0): True,
+        EventKey("cs", 3, 3.0): False,  # erased
+        EventKey("cs", 4, 1.0): False,  # the stream was recreated
+        EventKey("former", 2, 2.0): False,
+    }
+    async with following(Stream()) as events:
+        assert await events.still_stored([*expected]) == expected
+
+
+@pytest.mark.parametrize("fault", [{"is_down": True}, {"lookup_s": 60}])
+@virtual_time
+async def test_a_held_event_is_neither_confirmed_nor_dropped_without_an_answer_of_nats(fault):
+    stream = Stream()
+    vars(stream).update(fault)
+    async with following(stream) as events:
+        with trio.fail_after(2):
+            assert await events.still_stored([EventKey("cs", 2, 2.0)]) == {}

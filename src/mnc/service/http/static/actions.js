@@ -5,7 +5,7 @@
 // click can't hit another action. They are disabled until a request is answered, with
 // `aria-disabled`, because the attribute `disabled` would take the keyboard's focus away.
 
-import { byId, setMessage, setTexts } from "./dom.js";
+import { byId, restoreFocus, setMessage, setTexts } from "./dom.js";
 import { localTime, requestLines, stateText } from "./text.js";
 
 const TIMEOUT_MS = 30000;
@@ -49,7 +49,16 @@ export function setUpActions(refresh) {
     byId("actions-name").focus(); // the focus returns here, because the button will be gone
     byId("sign-in").showModal();
   });
-  document.querySelector("#failures button").addEventListener("click", () => showFailures([]));
+  document.querySelector("#failures button").addEventListener("click", ({ target }) => {
+    showFailures([]);
+    restoreFocus(target, byId("health"));
+  });
+  // A request changes the order of the rows, so the button that opened the dialog may be gone.
+  byId("actions").addEventListener("close", () => {
+    if (byId("actions").open) return;
+    const buttons = [...byId("rows").querySelectorAll("button")];
+    restoreFocus(buttons.find(({ value }) => value === byId("actions-name").textContent), byId("rows"));
+  });
   signInByAddress().then(refresh);
   addEventListener("hashchange", () => signInByAddress().then(refresh));
   for (const dialog of document.querySelectorAll("dialog")) {
@@ -66,12 +75,13 @@ function isDoubleClick({ detail }) {
   return detail > 1;
 }
 
-// `mnc up --demo` prints a URL with the token as its fragment.
+// `mnc up --demo` prints a URL with the token as its fragment. Others, such as #workers, name a section.
 async function signInByAddress() {
   const fragment = location.hash.slice(1);
+  if (!fragment || byId(fragment)?.matches("main :is(section, h2)")) return;
   history.replaceState(null, "", location.pathname);
   // A percent sign may be the browser's encoding of another character, or a part of the token.
-  if (fragment) await signIn(new Set([decoded(fragment), fragment]));
+  await signIn(new Set([decoded(fragment), fragment]));
 }
 
 function decoded(text) {
@@ -89,6 +99,7 @@ async function signIn(tokens) {
     const { problem, status } = await post("sign-in", { token }, NO_ANSWER);
     if (!problem) {
       showMessage(dialog, "");
+      showMessage(byId("actions"), waitingText()); // it may have said to sign in first
       return dialog.close();
     }
     showMessage(dialog, status === 404 ? "Nobody can sign in, because HTTP_ADMIN_TOKEN isn't set." : problem);

@@ -32,7 +32,9 @@ const shown = new WeakMap(); // for each list, its elements by key
 // Makes `list` show one copy of `template` for each item, and calls `fill(element, item)` for each.
 // An item keeps its element for as long as `keyOf(item)` stays the same.
 export function showList(list, items, { template, keyOf, fill }) {
-  const [before, after] = [shown.get(list) ?? new Map(), new Map()];
+  const before = shown.get(list) ?? new Map();
+  const after = new Map();
+  const focused = list.contains(document.activeElement) ? document.activeElement : null;
   for (const item of items) {
     let key = keyOf(item);
     while (after.has(key)) key += "+"; // items may share a key
@@ -43,11 +45,21 @@ export function showList(list, items, { template, keyOf, fill }) {
   for (const [key, element] of before) if (!after.has(key)) element.remove();
   shown.set(list, after);
   arrange(list, [...after.values()]);
+  if (focused && focused !== document.activeElement) restoreFocus(focused, list);
+}
+
+// Gives the keyboard's focus back to `element`. If that is gone or hidden, the heading of the section
+// around `place` gets the focus, so that the next Tab continues there instead of at the top of the page.
+export function restoreFocus(element, place) {
+  if (element?.getClientRects().length) return element.focus({ preventScroll: true });
+  const heading = place.closest("section").querySelector("h2");
+  heading.tabIndex = -1;
+  heading.focus({ preventScroll: true });
 }
 
 // Moving an element also clears its selection and focus, so the others move around such an element.
 function arrange(list, elements) {
-  const isInUse = (element) => element.contains(getSelection().anchorNode) || element.matches(":focus-within");
+  const isInUse = (element) => element.contains(getSelection().anchorNode) || element.contains(document.activeElement);
   elements.forEach((element, index) => {
     while (list.children[index] !== element) {
       if (isInUse(element)) list.append(list.children[index]);

@@ -2,7 +2,8 @@
 
 import { chosen, openActions, setUpActions, showChosen, showSession } from "./actions.js";
 import { byId, setMessage, setTexts, showList } from "./dom.js";
-import { count, duration, earlierDate, numbers, rates, recentTime, requestLines, size, stateText, timeOfDay, withLocalTimes } from "./text.js";
+import { askForEvents, receiveEvents, showEvents } from "./events.js";
+import { count, duration, numbers, rates, recentTime, requestLines, size, stateText, withLocalTimes } from "./text.js";
 
 const INTERVAL_MS = 2000;
 const DIALOG_INTERVAL_MS = 500; // somebody is waiting for the outcome of a request
@@ -21,8 +22,12 @@ let request;
 
 // --- health --------------------------------------------------------------------------------------
 
-function verdict({ has_nats, members, levels, paused, troubles, total }) {
+function verdict({ has_nats, waits_to_join, members, levels, paused, troubles, total }) {
   const worst = troubles[0]?.level ?? "well";
+  if (waits_to_join) {
+    const isBlocked = troubles.some(({ severity }) => severity === "critical");
+    return [isBlocked ? "error" : "starting", "Waiting to join the cluster", "Until then, this instance publishes nothing."];
+  }
   // The other instances may still reach NATS.
   if (!has_nats) return ["error", `Nothing can be published${members.length ? " by this instance" : ""}`, ""];
   // Only a problem's own remedy can say whether the pending changes are safe or lost.
@@ -78,9 +83,10 @@ function fillTrouble(item, { level, severity, code, runbook, problem, remedy, st
 
 // --- instances, streams and workers --------------------------------------------------------------
 
-function showInstances({ instance, members }) {
+function showInstances({ instance, waits_to_join, members }) {
   const here = members.find((member) => member.is_here);
-  const facts = [here?.name ?? "single instance", `stream ${instance.stream}`, `version ${instance.version}`];
+  const unnamed = waits_to_join || members.length ? "instance of a cluster" : "single instance";
+  const facts = [here?.name ?? unnamed, `stream ${instance.stream}`, `version ${instance.version}`];
   setTexts(document, { "#facts": facts.filter(Boolean).join(" · ") });
   byId("cluster").hidden = !members.length;
   showList(byId("members"), members, { template: "member", keyOf: (it) => it.name, fill: fillMember });
@@ -99,7 +105,8 @@ function fillMember(item, member) {
   item.dataset.level = member.silent_since ? "error" : "well";
 }
 
-function showStreams({ streams = [] }) {
+function showStreams({ has_nats, streams = [] }) {
+  byId("streams").classList.toggle("outdated", !has_nats);
   byId("streams").hidden = !streams.length;
   showList(byId("usage"), streams, { template: "member", keyOf: (it) => it.stream, fill: fillStream });
 }
@@ -140,10 +147,10 @@ function timeLeft(seconds) {
   return seconds === 0 ? "0 s" : duration(seconds);
 }
 
-function showTotals({ per_s, oplog, more_troubles }) {
+function showTotals({ waits_to_join, per_s, oplog, more_troubles }) {
   const { window_s = null, is_untruncated, discovery_time_left_s = null } = oplog ?? {};
   const facts = [
-    `${rates.format(per_s).toLowerCase()} events/s in total`,
+    !waits_to_join && `${rates.format(per_s).toLowerCase()} events/s in total`,
     is_untruncated && "the oplog has not been truncated yet",
     window_s !== null && `oplog window ${timeLeft(window_s)}`,
     discovery_time_left_s !== null && `time left for discovery: ${timeLeft(discovery_time_left_s)}`,
@@ -172,15 +179,17 @@ function forecast(seconds) {
 
 // --- collections ---------------------------------------------------------------------------------
 
-function showCollections({ collections, matching, total, has_more }) {
+function showCollections({ waits_to_join, collections, matching, total, has_more }) {
   const earlierRows = byId("rows").children.length;
   showList(byId("rows"), collections, { template: "row", keyOf: (it) => it.collection, fill: fillRow });
   const all = numbers.format(total);
   const omitted = has_more ? 0 : matching - collections.length;
   const none = total && !matching ? "No collection matches the filter." : "";
+  const found = matching === total ? all : `${numbers.format(matching)} of ${all}`;
+  const unlisted = omitted ? `And ${count(omitted, "more collection")}; use the filter to find them.` : none;
   setTexts(document, {
-    "#found": matching === total ? all : `${numbers.format(matching)} of ${all}`,
-    "#unlisted": omitted ? `And ${count(omitted, "more collection")}; use the filter to find them.` : none,
+    "#found": waits_to_join ? "" : found,
+    "#unlisted": waits_to_join ? "The collections are listed once this instance has joined its cluster." : unlisted,
   });
   // The button's focus would be lost with it, so the first of the new rows takes it.
   if (!has_more && document.activeElement === byId("more")) byId("rows").children[earlierRows]?.cells[0].focus();
@@ -215,6 +224,7 @@ function fillRow(row, status) {
   const path = chart(recent?.counts ?? []);
   if (at("path").getAttribute("d") !== path) at("path").setAttribute("d", path);
   at(".actions button").setAttribute("aria-label", `Actions for ${name}`);
+  at(".actions button").value = name;
   at(".actions button").onclick = () => openActions(status);
 }
 
@@ -232,33 +242,6 @@ function chart(counts) {
   return counts.length ? `M${counts.map(point).join("L")}` : "";
 }
 
-// --- events --------------------------------------------------------------------------------------
-
-function showEvents(events) {
-  if (!events || byId("stored").querySelector("[open]")) return; // somebody is reading a payload
-  const { latest, problem, is_loading } = events;
-  const keyOf = ({ stored_at_s, stream_seq }) => `${stored_at_s} ${stream_seq}`;
-  // The newest event of each earlier day is headed by its date.
-  const dates = latest.map((event) => earlierDate(event.stored_at_s * 1000));
-  const dated = latest.map((event, index) => ({ ...event, date: dates[index] === dates[index - 1] ? "" : dates[index] }));
-  showList(byId("stored"), dated, { template: "event", keyOf, fill: fillEvent });
-  const none = is_loading ? "Loading…" : "No events are stored.";
-  setMessage(byId("quiet"), problem ?? (latest.length ? "" : none));
-}
-
-function fillEvent(item, { date, stored_at_s, collection, operation, is_dead_letter, document_id, payload }) {
-  setTexts(item, {
-    ".date": date,
-    time: timeOfDay(stored_at_s * 1000),
-    ".operation": operation,
-    ".source": is_dead_letter ? `${collection}, dead letter` : collection,
-    summary: document_id ?? "payload",
-    pre: payload ?? "",
-  });
-  if (is_dead_letter) item.dataset.level = "warning";
-  item.querySelector("details").hidden = payload === null;
-}
-
 // --- polling -------------------------------------------------------------------------------------
 
 async function poll() {
@@ -269,7 +252,7 @@ async function poll() {
   const isReplaced = () => signal.aborted && signal.reason !== "late"; // by a newer request
   request = current;
   const query = new URLSearchParams({ name: byId("name").value.trim(), rows: wantedRows, sort: order });
-  if (!byId("live").checked) query.set("events", "off");
+  askForEvents(query);
   if (chosen) query.set("chosen", chosen);
   const late = setTimeout(() => current.abort("late"), TIMEOUT_MS);
   try {
@@ -288,6 +271,7 @@ async function poll() {
 }
 
 function show(state) {
+  const isFirst = answeredAt === null;
   failures = 0;
   answeredAt = Date.now();
   lastVerdict = verdict(state);
@@ -295,10 +279,17 @@ function show(state) {
   showInstances(state);
   showCollections(state);
   showTotals(state);
-  showEvents(state.events);
+  receiveEvents(state);
   showStreams(state);
   showWorkers(state);
   showSession(state.is_signed_in);
+  if (isFirst) byId(location.hash.slice(1))?.scrollIntoView(); // the section was hidden or empty until now
+}
+
+// The figures also age while a request hangs, or the computer sleeps.
+function showAge() {
+  showHealth();
+  showEvents();
 }
 
 byId("name").addEventListener("input", () => {
@@ -319,9 +310,9 @@ for (const button of document.querySelectorAll("thead button")) {
 }
 byId("live").addEventListener("change", poll);
 document.addEventListener("visibilitychange", () => {
-  showHealth();
+  showAge();
   if (document.hidden) clearTimeout(timer);
   else poll();
 });
-setInterval(showHealth, 1000); // the figures also age while a request hangs, or the computer sleeps
+setInterval(showAge, 1000);
 setUpActions(poll);
