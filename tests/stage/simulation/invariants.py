@@ -86,11 +86,13 @@ def a_wait_is_never_early(world, committed, requested, handled):
     """When `mnc wait` returns, everything from before its start is published and handled.
 
     By collection, `committed` has the tokens of those changes, and `requested` the ids that a
-    snapshot must have. `handled` has the consumer's messages. A wait doesn't cover the repair of a
-    stream that has lost messages, so those count as published, and the consumer is exempt then.
+    snapshot must have. `handled` has the consumer's messages, or is None with `--stream-only`.
+
+    A wait doesn't cover the repair of a stream that has lost messages. So those count as published,
+    and the consumer is exempt after such a loss.
     """
     reached = {"published": [*world.stream.history, *world.lost]}
-    if not world.lost:
+    if handled is not None and not world.lost:
         reached["handled"] = handled
     for stage, messages in reached.items():
         events = _by_collection(messages, "cs")

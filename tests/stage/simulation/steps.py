@@ -123,10 +123,10 @@ class Snapshot(_Step):
 class Wait(_Step):
     """Run `mnc wait` during the next steps. It may time out, but must not return early."""
 
-    timeout_s: float
+    stream_only: bool = False
 
     async def play(self, world, faults):
-        faults.start_soon(partial(check_wait, world, timeout_s=self.timeout_s))
+        faults.start_soon(partial(check_wait, world, timeout_s=40, stream_only=self.stream_only))
 
 
 @dataclass(frozen=True)
@@ -356,7 +356,7 @@ def generate(seed):
         else:
             steps += [_routine(rng), _fault(rng, [rng.randrange(SIZE), "leader", *MOMENTS])]
         if rng.random() < 0.3:
-            steps.append(Wait(timeout_s=30))
+            steps.append(Wait(stream_only=rng.random() < 0.5))
         steps.append(Sleep(rng.choice([0, 0.01, 0.3, 1.5, 4, 12, 25])))
     return setup, steps
 

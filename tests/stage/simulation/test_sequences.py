@@ -96,12 +96,13 @@ _SEQUENCES = {
         [Sleep(100), TrimOplog(45), Kill(0, 1), Kill(1, 1), Kill(2, 1)],
     ),
     "one of an instance's change streams lags": (Setup(assignment="leader"), [Lag(60, "bare_3")]),
-    "waits span a lag, a snapshot, a new tenant and a failover": (
+    "waits span a lagging lane, a lagging discovery, a slow consumer and a snapshot's failover": (
         Setup(),
         [
-            *(Lag(10, "bare_3"), Wait(60), Sleep(30)),
-            *(Snapshot("busy_0"), Wait(60), Sleep(4), Kill("busy_0", 2), Sleep(25)),
-            *(Freeze("leader", 7), Write("tenant_0"), Wait(60)),
+            *(Lag(10, "bare_3"), Sleep(0.1), Write("bare_3"), Wait(stream_only=True), Sleep(15)),
+            *(Lag(10, "tenant_0"), Sleep(0.1), Wait(stream_only=True), Sleep(15)),
+            *(Write("quiet_0"), Wait(), Sleep(10)),
+            *(Snapshot("busy_0"), Wait(), Sleep(4), Kill("busy_0", 2)),
         ],
     ),
     "the stream loses the event of a quiet collection": (

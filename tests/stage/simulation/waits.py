@@ -68,30 +68,27 @@ class _SessionWithConsumer(FakeSession):
 
 
 @asynccontextmanager
-async def prepared_wait(world, *, handle=lambda _: None):
-    """Yield a `Wait` for all consumers, and the consumer, which passes each message to `handle`."""
+async def prepared_wait(world, *, names=None, handle=lambda _: None):
+    """Yield a `Wait` for `names`, and the consumer, which passes each message to `handle`."""
     consumer = SlowConsumer(world, handle)
     session = _SessionWithConsumer(world.nats, consumer)
     mongo = FakeMongoConnection(world.checkpoints)
+    wait = Wait(settings=world.setup.settings, mongo=mongo, session=session, names=names)
     async with run_and_cancelling(session.run), run_and_cancelling(consumer.run):
-        yield (
-            Wait(settings=world.setup.settings, mongo=mongo, session=session, names=None),
-            consumer,
-        )
+        yield wait, consumer
 
 
-async def check_wait(world, *, timeout_s):
+async def check_wait(world, *, timeout_s, stream_only=False):
     """Run a wait, and add a violation if it is early. Return its error, or None."""
     committed = {name: world.source.tokens(name) for name in COLLECTIONS}
     requested = {name: requests[0] for name, requests in world.snapshots.items()}
-    async with prepared_wait(world) as (wait, consumer):
+    async with prepared_wait(world, names=() if stream_only else None) as (wait, consumer):
         try:
             await wait.run(timeout_s=timeout_s)
         except StillBehindError as error:
             world.note(error)
             return error
         world.note(RETURNED)
-        world.violations += invariants.a_wait_is_never_early(
-            world, committed, requested, consumer.handled
-        )
+        handled = None if stream_only else consumer.handled
+        world.violations += invariants.a_wait_is_never_early(world, committed, requested, handled)
     return None

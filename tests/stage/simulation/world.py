@@ -154,7 +154,8 @@ class World:
         return max(self._until.get(fault, 0) - trio.current_time(), 0)
 
     def _lag_s(self, change_stream):
-        return max((self.left_s(("lag", it)) for it in change_stream.collections), default=0)
+        """Discovery's change stream names no collection, and lags with the tenants."""
+        return max(self.left_s(("lag", it)) for it in change_stream.collections or TENANTS)
 
     def _mongo_error(self, kind):
         return kind("no primary") if self.left_s("MongoDB is down") else None
