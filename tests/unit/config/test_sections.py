@@ -415,3 +415,16 @@ def test_an_outbox_inherits_no_automatic_snapshot(history):
     assert causes(mongo_watch_operations="insert") == set()
     assert causes(mongo_watch_operations="insert", mongo_snapshot="initial") == {Cause.FIRST_WATCH}
     assert Cause.LOSS in causes(mongo_watch_operations="insert,delete")
+
+
+def test_a_tenants_subject_needs_both_images_for_the_changes_that_a_bucket_adds():
+    """Those changes are in the stream too, where a lookup could give one to the wrong tenant."""
+    with pytest.raises(ValueError, match="a message could reach the wrong tenant"):
+        watching(
+            "users",
+            mongo_watch_operations="insert",
+            nats_subject="{stream}.{collection}.{tenant:org}.{operation}.{id}",
+            nats_kv_bucket="{collection}",
+            nats_payload="document",
+            mongo_snapshot="when_needed",
+        )

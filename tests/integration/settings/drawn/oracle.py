@@ -114,7 +114,9 @@ class Oracle:
                 yield f"has the header {change.headers.get('X-Field')}"
         if own.route:
             allowed = {it.get(own.routed, "k:null") for it in versions} | {"k:moved"}
-            if may_lack_both and change.operation == "update":  # deleted before the lookup
+            # An update's document was deleted before the lookup, or only a bucket needs the change.
+            is_excused = change.operation == "update" or change.operation not in own.operations
+            if may_lack_both and is_excused:
                 allowed.add("k:null")
             if own.placeholder != "partition:4" and change.route not in allowed:
                 yield "has the wrong subject"
