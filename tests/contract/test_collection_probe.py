@@ -111,6 +111,14 @@ _CORRECT = {
     "pipeline, rare": (_FRAUD, ["insert"]),
     "pipeline, a burst": (_FRAUD, [_insert(fraud=True), _insert()]),
     "watched, short-lived": ({"mongo_watch_updates_of": "lock"}, ["update"]),
+    "watched and allowed, computed": (
+        {
+            "mongo_pipeline": [{"$set": {"fullDocument.size": "$fullDocument.seats"}}],
+            "mongo_watch_updates_of": "size",
+            "mongo_include_fields": "size",
+        },
+        [],
+    ),
     "hidden, rare": ({"mongo_exclude_fields": "token"}, [_insert(note="a")]),
     "hidden, short-lived": ({"mongo_exclude_fields": "a"}, [_insert("ssn", a="1"), _insert()]),
     "hidden, used up": (_HIDDEN, [_insert("ssn", usedAt=datetime.now(UTC))]),

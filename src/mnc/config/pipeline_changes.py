@@ -97,6 +97,11 @@ def removed_fields(pipeline: str, part: str = DOCUMENT) -> Sequence[str]:
     return removed
 
 
+def is_assigned(pipeline: str, field: str) -> bool:
+    """Return whether a stage sets a field, which stored documents then needn't have."""
+    return any(it.is_assigned and overlap(it.path, field) for it in field_changes(pipeline))
+
+
 def path_of(field: str, part: str = DOCUMENT) -> str:
     """Return the path of a document's field in the event."""
     return f"{part}.{field}" if field else part

@@ -15,6 +15,7 @@ from bson.raw_bson import RawBSONDocument
 
 from mnc.config import NO_PIPELINE, NO_QUERY, CollectionSettings, parse_query
 from mnc.config.filter_mistakes import rejects_all
+from mnc.config.pipeline_changes import is_assigned
 from mnc.errors import Reason
 from mnc.model import DOCUMENT_OPERATIONS, WRITES, Namespace, QueryEvidence
 from mnc.mongo.connection.client import MongoConnection
@@ -138,6 +139,8 @@ def _of_lists(sample: Sample, own: CollectionSettings) -> Iterator[Miss]:
         ("MONGO_WATCH_UPDATES_OF", "drops the updates of {}", watched),
         (ALLOW_LIST, "keeps only the ids of {}", own.mongo_include_fields),
     ):
+        if any(is_assigned(own.mongo_pipeline, path) for path in paths):
+            continue
         if paths and not sample.has({"$or": [{it: {"$exists": True}} for it in paths]}):
             cause = "no sampled document has any of the listed fields"
             yield Miss(setting, f"{setting} {effect}", cause, tuple(paths))
