@@ -439,6 +439,14 @@ class Kind(Enum):
         "create its collections with them",
         "problems.md#missing-pre--and-post-images",
     )
+    IMAGES_UNAVAILABLE = _Definition(
+        "warning",
+        "a collection doesn't record the pre- and post-images that the settings ask for, so its "
+        "changes are published without them",
+        "enable them with the `collMod` command in the message; if no consumer needs them, stop "
+        "asking for them in the collection's section",
+        "problems.md#missing-pre--and-post-images",
+    )
     FILTER_INEFFECTIVE = _Definition(
         "warning",
         "a filter, an exclusion or a setting that names a field can't have its intended effect",

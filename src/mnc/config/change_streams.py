@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from typing import Final, Self
 
 from mnc.config import NO_PIPELINE, NO_QUERY, CollectionSettings, Selections, Settings
+from mnc.config.image_use import uses_post_images, uses_pre_images
 from mnc.config.update_filter import UpdateFilter
 from mnc.model import EXPANDED_OPERATIONS, BeforeChange, FullDocument, Namespace
 
@@ -45,12 +46,18 @@ class CaptureOptions:
 
     @classmethod
     def of(cls, namespace: Namespace, settings: CollectionSettings, selections: Selections) -> Self:
-        """Return the options for a collection."""
+        """Return the options for a collection. They require no image that it never publishes."""
+        full_document = settings.mongo_full_document
+        if full_document == "required" and not uses_post_images(settings):
+            full_document = "whenAvailable"
+        before_change = settings.mongo_full_document_before_change
+        if before_change == "required" and not uses_pre_images(settings):
+            before_change = "whenAvailable"
         database = selections.streaming_database(namespace)
         return cls(
             database=None if database == selections.home else database,
-            full_document=settings.mongo_full_document,
-            before_change=settings.mongo_full_document_before_change,
+            full_document=full_document,
+            before_change=before_change,
             expanded_events=not EXPANDED_OPERATIONS.isdisjoint(settings.operations),
             pipeline=settings.mongo_pipeline,
             passes_endings=bool(settings.nats_kv_bucket) and settings.mongo_pipeline != NO_PIPELINE,

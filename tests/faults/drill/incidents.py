@@ -247,6 +247,13 @@ def collection_without_its_required_images(scene):
     scene.db.command("collMod", "users", changeStreamPreAndPostImages={"enabled": True})
 
 
+@incident("images_unavailable", 'collMod: "users"')
+def audit_log_without_its_images(scene):
+    scene.deploy(MONGO_FULL_DOCUMENT_BEFORE_CHANGE="whenAvailable").start()
+    yield
+    scene.db.command("collMod", "users", changeStreamPreAndPostImages={"enabled": True})
+
+
 @incident("dead_letters", "mnc dead-letters")
 def dead_letter(scene):
     scene.deploy(NATS_OVERSIZE="deadletter").start()

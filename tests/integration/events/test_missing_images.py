@@ -1,8 +1,10 @@
-"""An event that lacks the pre-image for its subject or headers is recorded as a loss."""
+"""Missing pre- and post-images are reported if, and only if, a message needs them."""
 
 import json
+import re
 
 import pytest
+from tests.support.manual import PAGES, code_blocks, create_collection
 from tests.support.soak import variants
 from tests.support.waiting import wait_until
 
@@ -83,3 +85,54 @@ def test_a_collection_without_its_required_images_is_critical_before_any_update(
     wait_until(lambda: not reported(), what="the end of the problem")
     db.create_collection("users")
     wait_until(lambda: [*reported()] == ["users"], what="the problem of a recreated collection")
+
+
+def _operations(deployment):
+    return [it.subject.split(".")[2] for it in deployment.oracle.everything()]
+
+
+def test_an_update_that_is_not_published_needs_no_post_image(deploy):
+    deployment = deploy(
+        collections=["users"],
+        MONGO_WATCH_OPERATIONS="insert,delete",
+        MONGO_FULL_DOCUMENT="required",
+    )
+    users = deployment.db.create_collection("users")
+    assert deployment.run("check").returncode == 0
+    connector = deployment.start_ready()
+    users.insert_one({"_id": 1})
+    users.update_one({"_id": 1}, {"$set": {"n": 1}})
+    users.delete_one({"_id": 1})
+    wait_until(lambda: _operations(deployment) == ["insert", "delete"], what="both events")
+    assert "images" not in connector.get("/status").text
+
+
+def test_the_manuals_outbox_can_be_cleaned_up_beside_the_recipe_for_tenants(deploy, tmp_path):
+    """The outbox inherits `required`, but has no images."""
+    exports = code_blocks("recipes.md", "Separate tenants")[-1]
+    (guide,) = (it.read_text() for it in PAGES if it.name == "outbox.md")
+    (subject,) = re.findall(r"`(nats_subject = .*?)`", guide)
+    (section,) = re.findall(r"```toml\n(.*?)```", guide, re.DOTALL)
+    config = tmp_path / "mnc.toml"
+    config.write_text(re.sub("nats_subject = .*", subject, section))
+    deployment = deploy(
+        collections=["orders", "outbox"],
+        make_stream=False,
+        MNC_CONFIG=str(config),
+        **dict(re.findall(r'export (\w+)="(.*)"', exports)),
+    )
+    orders = create_collection(deployment.db, "Separate tenants")
+    outbox = deployment.db.create_collection("outbox")
+    assert deployment.run("check").returncode == 0
+    deployment.start_ready()
+    orders.insert_one({"_id": 1, "tenant": "acme"})
+    for number in range(2):
+        outbox.insert_one({"_id": number, "to": "billing", "type": "paid", "key": 7, "body": {}})
+        outbox.update_one({"_id": number}, {"$set": {"sent": True}})
+        outbox.delete_one({"_id": number})
+
+    def subjects():
+        return sorted(it.subject.partition(".")[2] for it in deployment.oracle.everything())
+
+    expected = ["acme.orders.insert.1", *["internal.outbox.billing.paid.2"] * 2]
+    wait_until(lambda: subjects() == expected, what="the order and both messages")

@@ -5,11 +5,14 @@ transaction is open, and still come too late for a new collection's first update
 """
 
 import json
-from collections.abc import Collection, Sequence
-from typing import Final
+from collections.abc import Collection, Mapping, Sequence
+from typing import Final, NamedTuple
 
 from mnc.config import CollectionSettings
 from mnc.config.filter_mistakes import readers_of_pre_images
+from mnc.config.image_use import uses_post_images, uses_pre_images
+from mnc.config.paths import overlap
+from mnc.config.pipeline_changes import DOCUMENT, read_paths
 from mnc.errors import Reason
 from mnc.model import Namespace
 from mnc.problems import Kind
@@ -22,21 +25,43 @@ NOT_PERMITTED: Final = Reason(
 )
 
 
+class Effect(NamedTuple):
+    """What happens to a collection that lacks its images."""
+
+    kind: Kind | None
+    """None if no message is wrong or incomplete."""
+    message: str
+    alternative: str = ""
+    """The settings with which the collection wouldn't ask for images, if it can do without."""
+
+    def reason(self, namespaces: Collection[Namespace]) -> Reason:
+        """Return the message with the remedy for some collections."""
+        remedy = how_to_enable(namespaces)
+        if self.alternative:
+            remedy += f"; or, if no consumer needs the images, set {self.alternative} in a section"
+        return Reason(self.message, remedy)
+
+
 def wants_images(own: CollectionSettings) -> bool:
-    """Return whether a collection's settings ask MongoDB for pre- or post-images."""
-    choices = {own.mongo_full_document, own.mongo_full_document_before_change}
-    return not choices.isdisjoint({"whenAvailable", "required"})
+    """Return whether a collection's messages depend on pre- or post-images."""
+    return uses_post_images(own) or uses_pre_images(own)
 
 
-def effect_of_missing_images(own: CollectionSettings) -> tuple[Kind | None, str]:
-    """Return the kind of problem and its message. The kind is None if that may be intended."""
+def effect_of_missing_images(own: CollectionSettings) -> Effect:
+    """Return the effect on a collection that `wants_images`."""
     text = "pre- and post-images are disabled, but the settings need them"
-    is_required = "required" in {own.mongo_full_document, own.mongo_full_document_before_change}
-    if is_required and not own.operations.isdisjoint({"update", "replace", "delete"}):
-        return Kind.IMAGES_DISABLED, f"{text}: the first change that lacks one stops the collection"
+    needs_post_image = uses_post_images(own) and own.mongo_full_document == "required"
+    needs_pre_image = uses_pre_images(own) and own.mongo_full_document_before_change == "required"
+    if needs_post_image or needs_pre_image:
+        message = f"{text}: the first change that lacks one stops the collection"
+        return Effect(Kind.IMAGES_DISABLED, message)
     if misled := " and ".join(_misled_settings(own)):
-        return Kind.FILTER_INEFFECTIVE, f"{text}: deletes or updates lack the fields for {misled}"
-    return None, text
+        message = f"{text}: deletes or updates lack the fields for {misled}"
+        return Effect(Kind.FILTER_INEFFECTIVE, message)
+    if versions := _unpublished_versions(own):
+        message = f"{text}: changes are published without the document {' and '.join(versions)}"
+        return Effect(Kind.IMAGES_UNAVAILABLE, message, " and ".join(versions.values()))
+    return Effect(None, text)
 
 
 def _misled_settings(own: CollectionSettings) -> Sequence[str]:
@@ -45,12 +70,22 @@ def _misled_settings(own: CollectionSettings) -> Sequence[str]:
     MONGO_QUERY merely publishes more deletes.
     """
     found = set[str]()
-    if own.mongo_full_document_before_change == "whenAvailable":
+    if uses_pre_images(own):
         found.update(readers_of_pre_images(own))
-    lacks_documents = own.mongo_full_document == "whenAvailable" and "update" in own.operations
-    if lacks_documents and "fullDocument." in own.mongo_pipeline:
+    reads_document = any(overlap(path, DOCUMENT) for path in read_paths(own.mongo_pipeline))
+    if uses_post_images(own) and reads_document:
         found.add("MONGO_PIPELINE")
     return sorted(found - {"MONGO_QUERY", "NATS_PAYLOAD"})
+
+
+def _unpublished_versions(own: CollectionSettings) -> Mapping[str, str]:
+    """Return the versions that payloads lack, each with the setting that stops asking for it."""
+    versions = {}
+    if uses_pre_images(own) and "NATS_PAYLOAD" in readers_of_pre_images(own):
+        versions["before the change"] = "MONGO_FULL_DOCUMENT_BEFORE_CHANGE=off"
+    if uses_post_images(own):
+        versions["after an update"] = "MONGO_FULL_DOCUMENT=updateLookup"
+    return versions
 
 
 def how_to_enable(namespaces: Collection[Namespace], *, exist: bool = True) -> str:

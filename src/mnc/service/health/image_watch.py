@@ -26,12 +26,12 @@ from mnc.mongo.connection.client import MongoConnection
 from mnc.mongo.connection.failures import DENIED
 from mnc.mongo.filters.images import (
     NOT_PERMITTED,
+    Effect,
     effect_of_missing_images,
-    how_to_enable,
     wants_images,
 )
 from mnc.mongo.filters.probes import have_images
-from mnc.problems import Kind, Problem
+from mnc.problems import Problem
 from mnc.support.concurrency.fan_out import in_turns
 
 _POLL_S: Final = 2.0
@@ -121,15 +121,15 @@ class ImageWatch:
 
     async def _report(self) -> None:
         """Give collections with the same effect the same text, so that they are shown as one."""
-        alike = defaultdict[tuple[Kind | None, str], list[Namespace]](list)
+        alike = defaultdict[Effect, list[Namespace]](list)
         async for namespace in in_turns(self._lacking):
             alike[self._effect_of(self._settings.for_collection(namespace))].append(namespace)
-        for (kind, message), namespaces in alike.items():
-            reason = Reason(message, how_to_enable(namespaces))
+        for effect, namespaces in alike.items():
+            reason = effect.reason(namespaces)
             self._log(reason)
-            if kind is not None:
+            if effect.kind is not None:
                 async for it in in_turns(namespaces):
-                    self._owned[it][0].lacks_images(Problem(kind, reason, collection=it))
+                    self._owned[it][0].lacks_images(Problem(effect.kind, reason, collection=it))
 
     def _log(self, reason: Reason) -> None:
         if reason.message not in self._logged:

@@ -99,8 +99,8 @@ async def _lagging():
         return [*instance.service.probes.problems]
 
 
-def _lack_images(lane):
-    lane.lacks_images(Problem(Kind.IMAGES_DISABLED, collection=lane.namespace))
+def _lack_images(kind, lane):
+    lane.lacks_images(Problem(kind, collection=lane.namespace))
 
 
 _ERRORS = [
@@ -138,7 +138,10 @@ _CASES = [
         _of_lanes(lambda lane: (lane.current(), lane.snapshot_stalled(_STALL))),
     ),
     (Kind.CHECKPOINT_FAILING, _of_lanes(lambda lane: lane.checkpoint_failed(_STALL))),
-    (Kind.IMAGES_DISABLED, _of_lanes(_lack_images)),
+    *(
+        (kind, _of_lanes(partial(_lack_images, kind)))
+        for kind in (Kind.IMAGES_DISABLED, Kind.IMAGES_UNAVAILABLE)
+    ),
     (Kind.COLLECTION_MISSING, _of_lanes(_find_missing)),
     *(
         (Kind.FILTER_INEFFECTIVE, _of_lanes(lambda lane, why=why: lane.probed([why])))
