@@ -25,7 +25,7 @@ from tests.conformance.services import worker_programs
 from tests.support.browser import browser, open_tab
 from tests.support.folder_times import print_times
 from tests.support.logs import unchanged_logging
-from tests.support.selection import add_markers, longest_first, marked_servers
+from tests.support.selection import add_markers, is_in_part, longest_first, marked_servers
 from tests.support.servers import (
     FAIL_POINTS,
     RELEASE,
@@ -65,8 +65,9 @@ put_on_path()
 
 
 def pytest_addoption(parser):
-    """Add `--drop-settings`, and the options for the reports of `.ci/run` and `.scripts/soak`."""
+    """Add `--drop-settings`, and the options for CI and for `.scripts/soak`."""
     add_option(parser)
+    parser.addoption("--part", metavar="K/N", help="run the Kth of N equal parts of the tests")
     parser.addoption("--times", action="store_true", help="print the time by folder and by file")
     parser.addoption(
         "--soak-report", type=Path, help="print a line a fault, and write them to this file"
@@ -110,6 +111,8 @@ def pytest_collection_modifyitems(config, items):
     for item in items:
         add_markers(item)
     yield
+    if part := config.getoption("--part"):
+        items[:] = [item for item in items if is_in_part(item.nodeid, part)]
     items[:] = longest_first(items, getattr(config, "workerinput", {}).get("workercount", 1))
 
 

@@ -15,14 +15,31 @@ concurrency:
   cancel-in-progress: ${{ github.event_name == 'pull_request' }}
 
 jobs:
-  python:
-    name: Python ${{ matrix.python }}
+  # The steps of .ci/run, side by side, and samples on further servers. A pull request should get its
+  # answer in fifteen minutes, so add a part of the slow tests when they take longer.
+  tests:
+    name: ${{ matrix.command }}
     runs-on: ubuntu-24.04
-    timeout-minutes: 90
+    timeout-minutes: 30
     strategy:
       fail-fast: false
       matrix:
-        python: ["3.11", "3.12", "3.13", "3.14", "3.15"]
+        command:
+          - .scripts/check --no-tests
+          - .scripts/test --times
+          - .scripts/test --slow --times -n 7 --part 1/6
+          - .scripts/test --slow --times -n 7 --part 2/6
+          - .scripts/test --slow --times -n 7 --part 3/6
+          - .scripts/test --slow --times -n 7 --part 4/6
+          - .scripts/test --slow --times -n 7 --part 5/6
+          - .scripts/test --slow --times -n 7 --part 6/6
+          - .scripts/compatibility
+          - .scripts/sanitize test -n 2
+          - .ci/test_on --sample mongodb 6.0
+          - .ci/test_on --sample mongodb 8.3
+          - .ci/test_on --sample sharded 8.0
+          - .ci/test_on --sample nats-server 2.12
+          - .ci/test_on --sample nats-server 2.14
     steps:
       - uses: actions/checkout@v7
         with:
@@ -30,38 +47,9 @@ jobs:
           fetch-depth: 0 # some tests run the last release
       - uses: actions/setup-python@v7
         with:
-          python-version: ${{ matrix.python }}
-      - if: matrix.python == '3.11'
-        run: sudo env "PATH=$PATH" .ci/run
-      # One Python tests what mnc does without its compiled module.
-      - if: matrix.python != '3.11'
-        run: sudo env "PATH=$PATH" "HATCH_BUILD_NO_HOOKS=$PURE" MNC_REQUIRE_TOOLS=1 sh -c '.ci/tools && .scripts/test --all'
-        env:
-          PURE: ${{ matrix.python == '3.12' }}
-
-  servers:
-    name: ${{ matrix.server }}
-    runs-on: ubuntu-24.04
-    timeout-minutes: 90
-    strategy:
-      fail-fast: false
-      matrix:
-        server:
-          - mongodb 7.0
-          - sharded 6.0
-          - sharded 8.3
-          - nats-server 2.12
-          - nats-server 2.14
-    steps:
-      - uses: actions/checkout@v7
-        with:
-          persist-credentials: false
-          fetch-depth: 0
-      - uses: actions/setup-python@v7
-        with:
-          python-version: "3.13"
+          python-version: "3.11"
       - run: sudo env "PATH=$PATH" .ci/tools
-      - run: sudo env "PATH=$PATH" MNC_REQUIRE_TOOLS=1 .ci/test_on --sample ${{ matrix.server }}
+      - run: sudo env "PATH=$PATH" MNC_REQUIRE_TOOLS=1 ${{ matrix.command }}
 
   nightly:
     if: startsWith(github.ref, 'refs/tags/v')
@@ -116,7 +104,7 @@ jobs:
 
   release:
     if: startsWith(github.ref, 'refs/tags/v')
-    needs: [python, servers, nightly, first_command, wheels]
+    needs: [tests, nightly, first_command, wheels]
     runs-on: ubuntu-24.04
     timeout-minutes: 60
     permissions:

@@ -1,5 +1,6 @@
-# Runs what is too slow for each change: all tests on the other servers, the tests marked `nightly`,
-# Go's race detector, the newest drivers, and the soak. A release waits for all but the last two.
+# Runs what is too slow for each change: all tests on the other servers and the other Pythons, the
+# tests marked `nightly`, Go's race detector, the newest drivers, and the soak. A release waits for
+# all but the last two.
 name: nightly
 
 on:
@@ -40,6 +41,27 @@ jobs:
           python-version: "3.13"
       - run: sudo env "PATH=$PATH" .ci/tools
       - run: sudo env "PATH=$PATH" MNC_REQUIRE_TOOLS=1 ${{ matrix.command }}
+
+  python:
+    name: Python ${{ matrix.python }}
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    strategy:
+      fail-fast: false
+      matrix:
+        python: ["3.12", "3.13", "3.14", "3.15"]
+    steps:
+      - uses: actions/checkout@v7
+        with:
+          persist-credentials: false
+          fetch-depth: 0
+      - uses: actions/setup-python@v7
+        with:
+          python-version: ${{ matrix.python }}
+      # One Python tests what mnc does without its compiled module.
+      - run: sudo env "PATH=$PATH" "HATCH_BUILD_NO_HOOKS=$PURE" MNC_REQUIRE_TOOLS=1 sh -c '.ci/tools && .scripts/test --all'
+        env:
+          PURE: ${{ matrix.python == '3.12' }}
 
   drivers:
     if: github.event_name != 'push'

@@ -6,10 +6,12 @@ import tomllib
 import yaml
 from tests.deploy.checkout import ROOT, linter, output_of
 from tests.support.missing import require_program
+from tests.support.selection import is_in_part
 
 _PATH = ROOT / ".github" / "workflows" / "mnc.yml"
 _NIGHTLY = _PATH.with_name("nightly.yml")
 _WORKFLOW = yaml.safe_load(_PATH.read_text())
+_COMMANDS = _WORKFLOW["jobs"]["tests"]["strategy"]["matrix"]["command"]
 
 
 def test_the_workflows_pass_actionlint():
@@ -19,10 +21,24 @@ def test_the_workflows_pass_actionlint():
 
 
 def test_ci_tests_each_supported_python_version():
-    """The workflow's matrix must match the classifiers in pyproject.toml."""
+    """The oldest one tests each change, and the others of pyproject.toml run at night."""
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     supported = re.findall(r"Python :: (3\.\d+)", "\n".join(project["classifiers"]))
-    assert _WORKFLOW["jobs"]["python"]["strategy"]["matrix"]["python"] == supported
+    oldest = _WORKFLOW["jobs"]["tests"]["steps"][1]["with"]["python-version"]
+    others = yaml.safe_load(_NIGHTLY.read_text())["jobs"]["python"]["strategy"]["matrix"]["python"]
+    assert [oldest, *others] == supported
+
+
+def test_a_pull_request_runs_every_step_of_the_local_script():
+    """The workflow repeats the steps of `.ci/run`, so that they can run side by side."""
+    steps = re.findall(r"^step ([^>\n]*[^>\s])", (ROOT / ".ci" / "run").read_text(), re.MULTILINE)
+    assert {*steps} - {".ci/tools"} <= {command.partition(" --part")[0] for command in _COMMANDS}
+
+
+def test_each_slow_test_runs_in_exactly_one_job():
+    parts = re.findall(r"--part (\S+)", " ".join(_COMMANDS))
+    for number in range(100):
+        assert sum(is_in_part(f"test_{number}", part) for part in parts) == 1
 
 
 def test_each_suite_that_ci_only_samples_runs_in_full_every_night():
@@ -30,11 +46,7 @@ def test_each_suite_that_ci_only_samples_runs_in_full_every_night():
 
     Without the nightly run, some tests would never run against some server versions.
     """
-    steps = re.findall(r"^step (.* --sample.*)", (ROOT / ".ci" / "run").read_text(), re.MULTILINE)
-    servers = _WORKFLOW["jobs"]["servers"]["strategy"]["matrix"]["server"]
-    sampled = {it.replace(" --sample", "") for it in steps} | {
-        f".ci/test_on {it}" for it in servers
-    }
+    sampled = {it.replace(" --sample", "") for it in _COMMANDS if " --sample" in it}
     nightly = yaml.safe_load(_NIGHTLY.read_text())["jobs"]["tests"]["strategy"]["matrix"]["command"]
     assert set(nightly) >= sampled
 

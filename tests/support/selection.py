@@ -19,6 +19,7 @@ from functools import cache
 from glob import escape
 from itertools import chain, islice
 from pathlib import Path
+from zlib import crc32
 
 import pytest
 from tests.support.servers import is_sharded
@@ -105,6 +106,12 @@ def marked_servers(request):
     yield
     for name in _servers_of(request.node, request.fixturenames):
         assert request.node.get_closest_marker(name), f"add @pytest.mark.{name} to this test"
+
+
+def is_in_part(test_id, part):
+    """Return whether a test belongs to a part such as `2/6`. Each test is in exactly one part."""
+    number, count = map(int, part.split("/"))
+    return crc32(test_id.encode()) % count + 1 == number
 
 
 def longest_first(items, workers):
