@@ -28,6 +28,29 @@ def test_no_file_contains_a_machine_specific_path():
     assert found == []
 
 
+def test_the_source_has_one_assignment_per_line():
+    """In `a, b = x, y`, a reader has to pair each name with its value. Unpacking is fine."""
+    paths = [*(_ROOT / "src").rglob("*.py"), *(_ROOT / "clients" / "python").rglob("*.py")]
+    found = [f"{path}:{line}" for path in paths for line in _paired_assignments(path.read_text())]
+    assert found == []
+
+
+def test_the_style_check_tells_paired_assignments_from_unpacking():
+    source = "a, b = 1, 2\na, b = pair\npair = a, b\npair = a, b = 1, 2"
+    assert _paired_assignments(source) == [1, 4]
+
+
+def _paired_assignments(source):
+    """Return the numbers of the lines that assign several values to as many targets."""
+    return [
+        node.lineno
+        for node in ast.walk(ast.parse(source))
+        if isinstance(node, ast.Assign)
+        and isinstance(node.value, ast.Tuple)
+        and any(isinstance(target, ast.Tuple) for target in node.targets)
+    ]
+
+
 def test_every_protocol_class_has_at_least_two_implementations():
     """A `Protocol` with one implementation is needless: callers can use that class directly."""
     sources = [path.read_text() for path in (_ROOT / "src").rglob("*.py")]

@@ -60,7 +60,8 @@ async def visit(
             for message in messages:
                 note(message)
     except NatsRefusedError:  # the user may lack the permission to create a consumer
-        lookup, last = MessageLookup(api), await api.last_seq()
+        lookup = MessageLookup(api)
+        last = await api.last_seq()
         for subject in _filters(api, location):
             start = 1
             while (found := await lookup.first(subject, start)) and found.stream_seq <= last:
