@@ -42,7 +42,8 @@ def has_current_record(document: Mapping[str, Any]) -> bool:
     A stored `token` may have advanced without `record`, so `record` repeats the token. The last
     release discards a `record` without that token, too.
     """
-    return bool((document.get("record") or {}).get("token") == document["token"])
+    record = document.get("record") or {}
+    return bool(record.get("token") == document["token"])
 
 
 def upgrade_checkpoint(

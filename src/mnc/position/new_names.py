@@ -33,7 +33,8 @@ def is_new_name(
         has_later_events = in_stream.marker.position.token < in_stream.position.token
         return in_stream.marker.is_new_name and not has_later_events
     if checkpoint.stream_seq != NO_MESSAGE:
-        has_later_events = bool(in_stream and checkpoint.position.token < in_stream.position.token)
+        saved = checkpoint.position.token
+        has_later_events = in_stream is not None and saved < in_stream.position.token
         return checkpoint.is_new_name and not has_later_events
     if stored.retirement is not None and policy.namespace in stored.retirement.recent:
         return policy.namespace in stored.retirement.new_names

@@ -43,9 +43,11 @@ def unrecorded(reached: Position, checkpoint: SavedCheckpoint) -> tuple[ReportOu
 def of_start(reached: Position, position: Position, answered: Requests) -> list[ReportOutcome]:
     """Return the reports of a start whose `answered` requests lead from `reached` to `position`."""
     before = reached.backfill
-    if before is not None and carry_out(reached, Requests(cancel=answered.cancel))[0] != reached:
-        return [ReportOutcome(kind_of(before), "cancelled", count_of(before))]
-    if answered.rewind and before is None and not isinstance(position.backfill, Rewind):
+    if before is not None:
+        after_cancel, _ = carry_out(reached, Requests(cancel=answered.cancel))
+        if after_cancel != reached:
+            return [ReportOutcome(kind_of(before), "cancelled", count_of(before))]
+    elif answered.rewind and not isinstance(position.backfill, Rewind):
         return [ReportOutcome("rewind", "completed", count=0)]  # there is no change since its time
     return []
 
@@ -53,7 +55,9 @@ def of_start(reached: Position, position: Position, answered: Requests) -> list[
 def of_forgetting(checkpoint: SavedCheckpoint) -> list[ReportOutcome]:
     """Return the report for a backfill that `mnc forget` ends."""
     backfill = checkpoint.position.backfill
-    return [ReportOutcome(kind_of(backfill), "cancelled", count_of(backfill))] if backfill else []
+    if backfill is None:
+        return []
+    return [ReportOutcome(kind_of(backfill), "cancelled", count_of(backfill))]
 
 
 def of_renewal(lost: Position) -> list[ReportOutcome]:

@@ -88,5 +88,6 @@ def recent_after(
     last: RetirementRecord | None, retired: AbstractSet[Namespace]
 ) -> tuple[Namespace, ...]:
     """Return `RetirementRecord.recent` for the record that follows `last`."""
-    earlier = [it for it in last.recent if it not in retired] if last else []
-    return (*earlier, *sorted(retired))[-_MAX_RECENT:]
+    earlier = () if last is None else last.recent
+    recent = [it for it in earlier if it not in retired] + sorted(retired)
+    return tuple(recent[-_MAX_RECENT:])

@@ -66,4 +66,6 @@ def inherited_by_outbox(
 
     Its collection may be an outbox, whose messages an inherited snapshot would send again.
     """
-    return "never", "stop" if lost_history == "snapshot" else lost_history
+    if lost_history == "snapshot":
+        return "never", "stop"
+    return "never", lost_history
