@@ -27,7 +27,9 @@ def requested_wait_s(error: BaseException) -> float | None:
 def type_of(error: BaseException) -> str:
     """Return the type for the report, in which a group or a wrapper would hide an outage."""
     names = (type(cause).__name__ for cause in _with_causes(error))
-    return next(filter(_CONNECTION_PROBLEM.search, names), type(next(members(error))).__name__)
+    connection_problems = filter(_CONNECTION_PROBLEM.search, names)
+    first_member = next(members(error))
+    return next(connection_problems, type(first_member).__name__)
 
 
 def describe(error: BaseException) -> str:
@@ -52,11 +54,14 @@ def _with_causes(error: BaseException) -> list[BaseException]:
     found: dict[int, BaseException] = {}  # by identity, because causes can form a cycle
     pending: list[BaseException | None] = [error]
     while pending:
-        if (cause := pending.pop()) is not None and id(cause) not in found:
-            found[id(cause)] = cause
-            pending.append(cause.__cause__ if cause.__suppress_context__ else cause.__context__)
-            if isinstance(cause, BaseExceptionGroup):
-                pending += reversed(cause.exceptions)
+        cause = pending.pop()
+        if cause is None or id(cause) in found:
+            continue
+        found[id(cause)] = cause
+        earlier = cause.__cause__ if cause.__suppress_context__ else cause.__context__
+        pending.append(earlier)
+        if isinstance(cause, BaseExceptionGroup):
+            pending += reversed(cause.exceptions)
     return [*found.values()]
 
 

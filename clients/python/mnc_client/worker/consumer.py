@@ -55,15 +55,18 @@ class ConsumerState(NamedTuple):
 
     @classmethod
     def of(cls, info: Mapping[str, Any]) -> ConsumerState:
+        floor = info["ack_floor"] if info["num_ack_pending"] else info["delivered"]
+        groups = info.get("priority_groups")
+        pin = groups[0].get("pinned_client_id", "") if groups else ""
         return cls(
             info["config"],
             info["delivered"]["consumer_seq"],
             info["delivered"]["stream_seq"],
-            info["ack_floor" if info["num_ack_pending"] else "delivered"]["stream_seq"],
+            floor["stream_seq"],
             info["num_ack_pending"],
             info["num_pending"],
             info["num_waiting"],
-            (info.get("priority_groups") or [{}])[0].get("pinned_client_id", ""),
+            pin,
             info.get("ts", ""),
             info["created"],
         )
@@ -75,7 +78,9 @@ class ConsumerState(NamedTuple):
     @property
     def now_ns(self) -> int:
         """The server's time; 0 if it hasn't sent one."""
-        return int(datetime.fromisoformat(at).timestamp() * NS) if (at := self.server_time) else 0
+        if not self.server_time:
+            return 0
+        return int(datetime.fromisoformat(self.server_time).timestamp() * NS)
 
     @property
     def is_pinned(self) -> bool:
@@ -130,7 +135,8 @@ class Consumer:
         """Store the configuration that `edit` returns. Returns False if that is unchanged."""
         async with self._updating:
             state = await self.read(session)
-            if (config := edit(state)) == state.config:
+            config = edit(state)
+            if config == state.config:
                 return False
             await self._write(session, config, "update")
             return True
@@ -139,7 +145,8 @@ class Consumer:
         """Leave a note in the metadata. Returns False without the permission."""
 
         def edit(state: ConsumerState) -> Config:
-            if (note := text(state)) == state.metadata.get(name, ""):
+            note = text(state)
+            if note == state.metadata.get(name, ""):
                 return state.config
             return state.config | {"metadata": {**state.metadata, name: note}}
 
@@ -152,7 +159,8 @@ class Consumer:
 
     async def _write(self, session: Session, config: Config, action: str) -> ConsumerState:
         verb = f"CONSUMER.CREATE.{session.stream}.{self.name}"
-        verb += f".{subject}" if (subject := config.get("filter_subject")) else ""
+        if subject := config.get("filter_subject"):
+            verb += f".{subject}"
         request = {"stream_name": session.stream, "config": config, "action": action}
         try:
             return ConsumerState.of(await session.ask(verb, request))

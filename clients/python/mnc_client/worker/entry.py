@@ -78,7 +78,9 @@ class Entry:
     def role(self) -> Role:
         if self.failures and self.batch_limit == 1:
             return "retry"
-        return "part" if self.failures or self.split_size or self.batch_retries else "new"
+        if self.failures or self.split_size or self.batch_retries:
+            return "part"
+        return "new"
 
     @property
     def is_retried_whole(self) -> bool:
@@ -88,7 +90,9 @@ class Entry:
     @property
     def batch_limit(self) -> int:
         """The largest batch that may contain the change."""
-        limit = 1 if self.suspicion else self.split_size or self.max_batch
+        if self.suspicion:
+            return 1
+        limit = self.split_size or self.max_batch
         return min(limit, self.search_size) if self.search_size else limit
 
     def describe(self) -> str:

@@ -22,7 +22,9 @@ class Selection:
     """Names, globs and exclusions as in MONGO_WATCH_COLLECTIONS. Raises ValueError."""
 
     def __init__(self, collection: str | Sequence[str], operations: Sequence[str]) -> None:
-        entries = sorted({collection} if isinstance(collection, str) else set(collection or ()))
+        if isinstance(collection, str):
+            collection = [collection]
+        entries = sorted(set(collection or ()))
         self.text = ",".join(entries)
         self._included = [_split(it) for it in entries if not it.startswith("!")]
         self._excluded = [_split(it[1:]) for it in entries if it.startswith("!")]
@@ -47,7 +49,8 @@ class Selection:
         tokens = change.message.subject.split(".")
         if "Mnc-Id" in (change.message.headers or {}):  # custom subjects
             return self._match(change, tokens)
-        if (name := self._by_token.get(tokens[1])) is None:  # saves parsing each payload
+        name = self._by_token.get(tokens[1])  # saves parsing each payload
+        if name is None:
             name = self._match(change, tokens)
             if change.key and len(self._by_token) < 100_000:
                 self._by_token[tokens[1]] = name
@@ -59,20 +62,30 @@ class Selection:
         # A subject names the database unless it is the default one, but always for a dotted name.
         is_default = to_name(full_name) not in tokens
         for assumed in {is_default, is_default or "." in collection}:
-            included, excluded = (
-                any(
-                    fnmatchcase(collection, name)
-                    and (assumed if database is None else fnmatchcase(change.database, database))
-                    for database, name in patterns
-                )
-                for patterns in (self._included, self._excluded)
-            )
-            if included and not excluded:
+            is_included = _is_listed(self._included, change, collection, is_default=assumed)
+            is_excluded = _is_listed(self._excluded, change, collection, is_default=assumed)
+            if is_included and not is_excluded:
                 return full_name
         return ""
 
 
+def _is_listed(
+    patterns: Sequence[tuple[str | None, str]], change: Change, collection: str, *, is_default: bool
+) -> bool:
+    """Return whether a pattern matches. One without a database applies to the default database."""
+    for database, name in patterns:
+        if not fnmatchcase(collection, name):
+            continue
+        is_in_database = is_default if database is None else fnmatchcase(change.database, database)
+        if is_in_database:
+            return True
+    return False
+
+
 def _split(entry: str) -> tuple[str | None, str]:
     """Return the patterns for the database, if the entry has one, and for the collection."""
-    *database, name = entry.replace("[", "[[]").split(".", 1)  # only * and ? are wildcards
-    return database[0] if database else None, name
+    pattern = entry.replace("[", "[[]")  # only * and ? are wildcards
+    if "." not in pattern:
+        return None, pattern
+    database, name = pattern.split(".", 1)
+    return database, name
