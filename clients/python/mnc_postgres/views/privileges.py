@@ -55,7 +55,8 @@ async def act_as_owner(connection: Connection, sql: Triggers) -> None:
     Raises LockNotAvailable.
     """
     await connection.execute("reset role")
-    if not (found := await fetch(connection, _OWNER, f"{sql.function}()")):
+    found = await fetch(connection, _OWNER, f"{sql.function}()")
+    if not found:
         return
     ((owner, is_other),) = found
     tables = [sql.pending, sql.versions]

@@ -28,7 +28,8 @@ async def remove_tuning(connection: Connection, names: Names) -> None:
     query = "select from pg_class where oid in (to_regclass(%s), to_regclass(%s)) and relkind = 'v'"
     if await fetch(connection, query, *flat):
         return
-    for (statement,) in await fetch(connection, _REMOVALS, *[names.quoted["rows"]] * 2):
+    rows = names.quoted["rows"]
+    for (statement,) in await fetch(connection, _REMOVALS, rows, rows):
         async with connection.transaction():
             await connection.execute("set local lock_timeout = '10ms'")
             await connection.execute(statement)
