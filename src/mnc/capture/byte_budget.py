@@ -130,7 +130,8 @@ class Account:
                 "the collection has stopped, so it can't reserve buffer memory"
             )
         waiting = self.budget.waiting
-        request = waiting[self] = _Request(size_bytes)
+        request = _Request(size_bytes)
+        waiting[self] = request
         self.budget.admit()
         if not request.done.is_set():
             for notify in self.budget.on_shortage:

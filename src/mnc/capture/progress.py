@@ -82,4 +82,6 @@ class Standstill(NamedTuple):
         """Return whether the standstill has lasted too long."""
         if self.progress.backpressure is not None:
             return self.lasted_s >= BACKPRESSURE_STALL_S
-        return self.lasted_s >= (_CONFIRMED_STALL_S if is_majority_missing else STALL_S)
+        if is_majority_missing:
+            return self.lasted_s >= _CONFIRMED_STALL_S
+        return self.lasted_s >= STALL_S
