@@ -59,15 +59,25 @@ def keep_allowed(change: ChangeEvent, tree: Allowed) -> dict[str, object]:
     if "documentKey" in kept:  # the names of shard keys are dotted paths, too
         kept["documentKey"] = _keep(kept["documentKey"], tree, at_path)
     if isinstance(description := kept.get("updateDescription"), dict):
-        kept["updateDescription"] = update = dict(description)
+        update = dict(description)
         for name, value in description.items():
             if name == "updatedFields":
                 update[name] = _keep(value, tree, at_path)
             elif name in PATH_LISTS and isinstance(value, list):
-                paths = (it.get("field") if isinstance(it, dict) else it for it in value)
-                update[name] = [it for it, path in zip(value, paths, strict=True) if at_path(path)]
+                update[name] = _keep_listed(value, at_path)
             elif name in PATH_LISTS and isinstance(value, dict):
                 update[name] = {path: value[path] for path in value if at_path(path)}
+        kept["updateDescription"] = update
+    return kept
+
+
+def _keep_listed(items: Iterable[object], at_path: Callable[[object], Allowed]) -> list[object]:
+    """Return the paths, or the items of `truncatedArrays`, that refer to allowed fields."""
+    kept = []
+    for item in items:
+        path = item.get("field") if isinstance(item, dict) else item
+        if at_path(path):
+            kept.append(item)
     return kept
 
 
@@ -83,12 +93,15 @@ def _keep(value: object, tree: Allowed, at_path: Callable[[str], Allowed] | None
         return [_keep(it, tree, at_path) for it in value]
     if (fields := _fields(value)) is None:
         return None
-    find = at_path or tree.get
-    return {
-        name: it if below is True else _keep(it, below)
-        for name, it in fields.items()
-        if (below := find(name))
-    }
+    find = tree.get if at_path is None else at_path
+    kept = {}
+    for name, child in fields.items():
+        below = find(name)
+        if below is True:
+            kept[name] = child
+        elif below:
+            kept[name] = _keep(child, below)
+    return kept
 
 
 def _fields(value: object) -> Mapping[str, object] | None:
@@ -107,16 +120,17 @@ def _at_path(change: ChangeEvent, tree: Allowed, path: object) -> Allowed:
     match change.get("updateDescription"):
         case {"disambiguatedPaths": dict(known)} if isinstance(known.get(path), list):
             return _follow(tree, known[path] or [path])
-    usual: list[str | int] = [
-        first,
-        *(int(it[:_MAX_INDEX_DIGITS]) if is_index(it) else it for it in others),
-    ]
-    for steps in (it for name in DOCUMENTS for it in _meanings(path, change.get(name))):
-        below = _follow(tree, steps)
-        if not below:
-            return {}
-        if below is not True and isinstance(steps[-1], str):
-            usual[len(steps) - 1] = steps[-1]  # a listed number, which is a name here
+    usual: list[str | int] = [first]
+    for name in others:
+        step = int(name[:_MAX_INDEX_DIGITS]) if is_index(name) else name
+        usual.append(step)
+    for document in DOCUMENTS:
+        for steps in _meanings(path, change.get(document)):
+            below = _follow(tree, steps)
+            if not below:
+                return {}
+            if below is not True and isinstance(steps[-1], str):
+                usual[len(steps) - 1] = steps[-1]  # a listed number, which is a name here
     return _follow(tree, usual)
 
 
@@ -131,11 +145,13 @@ def _meanings(path: str, value: object) -> Iterator[_Steps]:
         children = [(name, len(name), fields[name]) for name in starts if name in fields]
     elif isinstance(value, list) and is_index(names[0]):
         index = int(names[0][:_MAX_INDEX_DIGITS])
-        children = [(index, len(names[0]), item) for item in value[index : index + 1]]
+        if index < len(value):
+            children = [(index, len(names[0]), value[index])]
     for step, length, child in children:
         yield [step]
         if length < len(path):
-            yield from ([step, *rest] for rest in _meanings(path[length + 1 :], child))
+            for rest in _meanings(path[length + 1 :], child):
+                yield [step, *rest]
 
 
 def _follow(tree: Allowed, steps: Iterable[object]) -> Allowed:
@@ -152,4 +168,7 @@ def _follow(tree: Allowed, steps: Iterable[object]) -> Allowed:
 def _union(one: Allowed, other: Allowed) -> Allowed:
     if one is True or other is True:
         return True
-    return {**one, **{name: _union(one.get(name, {}), it) for name, it in other.items()}}
+    union = {**one}
+    for name, below in other.items():
+        union[name] = _union(one.get(name, {}), below)
+    return union

@@ -151,7 +151,9 @@ def write_json(
 
 def name_of_double(value: float) -> str:
     """Return the name of NaN or an infinity."""
-    return "NaN" if math.isnan(value) else "Infinity" if value > 0 else "-Infinity"
+    if math.isnan(value):
+        return "NaN"
+    return "Infinity" if value > 0 else "-Infinity"
 
 
 DATA_ERRORS: Final = (TypeError, ValueError, ArithmeticError, LookupError, RecursionError)

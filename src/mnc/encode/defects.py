@@ -56,10 +56,11 @@ def with_defects(
 
 def merge_fields(one: ChangeEvent, other: ChangeEvent) -> dict[str, object]:
     """Return a change event with the fields and the defects of both."""
-    defective = [event for event in (one, other) if isinstance(event, _DefectiveEvent)]
-    return with_defects(
-        {**one, **other}, {defect for event in defective for defect in event.defects}
-    )
+    defects: set[DecodingDefect] = set()
+    for event in (one, other):
+        if isinstance(event, _DefectiveEvent):
+            defects.update(event.defects)
+    return with_defects({**one, **other}, defects)
 
 
 def missing_documents(null_documents: int) -> Sequence[Defect]:

@@ -157,7 +157,9 @@ def _encode(value: object) -> str:
 def _encode_double(value: float) -> str:
     if value.is_integer() and int(value) in _INT64:
         return str(int(value))
-    return f"f:{escape(repr(value)) if math.isfinite(value) else name_of_double(value)}"
+    if math.isfinite(value):
+        return f"f:{escape(repr(value))}"
+    return f"f:{name_of_double(value)}"
 
 
 def _encode_decimal(value: Decimal128) -> str:
@@ -179,7 +181,10 @@ def _encode_binary(value: Binary) -> str:
 
 
 def _encode_date(value: datetime | DatetimeMS) -> str:
-    return f"t:{escape(iso_date(value) or str(millis(value)))}"
+    text = iso_date(value)
+    if text is None:
+        text = str(millis(value))
+    return f"t:{escape(text)}"
 
 
 def _encode_code(value: Code) -> str:
@@ -189,7 +194,8 @@ def _encode_code(value: Code) -> str:
 
 
 def _encode_document(value: Mapping[str, object]) -> str:
-    return f"d:({','.join(f'{escape(name)}={_encode(item)}' for name, item in value.items())})"
+    fields = ",".join(f"{escape(name)}={_encode(item)}" for name, item in value.items())
+    return f"d:({fields})"
 
 
 _ENCODERS: Final[Mapping[type, Callable[[Any], str]]] = {
@@ -226,9 +232,10 @@ def _decode(text: str) -> object:
 
 
 def _decode_binary(body: str) -> object:
-    subtype, _, data = body.partition(":")
+    subtype_hex, _, data = body.partition(":")
     value = bytes.fromhex(data)
-    return Binary(value, int(subtype, 16)) if int(subtype, 16) else value
+    subtype = int(subtype_hex, 16)
+    return Binary(value, subtype) if subtype else value
 
 
 def _decode_date(body: str) -> object:
@@ -260,7 +267,10 @@ def _items(bracketed: str) -> Iterator[str]:
             yield item
             item = ""
             continue
-        depth += (character == "(") - (character == ")")
+        if character == "(":
+            depth += 1
+        elif character == ")":
+            depth -= 1
         item += character
     if item:
         yield item
@@ -301,14 +311,24 @@ def to_key(token: str) -> str:
     `%` becomes `==`, and any other illegal character `=` and its hexadecimal code. For example,
     `s:a%20b` becomes `s=3Aa==20b`.
     """
-    return _ILLEGAL_IN_KEY.sub(lambda it: "==" if it[0] == "%" else f"={ord(it[0]):02X}", token)
+    return _ILLEGAL_IN_KEY.sub(_escape_in_key, token)
+
+
+def _escape_in_key(illegal: re.Match[str]) -> str:
+    character = illegal[0]
+    return "==" if character == "%" else f"={ord(character):02X}"
 
 
 def from_key(token: str) -> str:
     """Undo `to_key`. A subject token that isn't a key is returned unchanged."""
     if "=" not in token or "(" in token:  # a document's token has `=`, but isn't a key
         return token
-    return _KEY_ESCAPE.sub(lambda it: chr(int(it[1], 16)) if it[1] else "%", token)
+    return _KEY_ESCAPE.sub(_unescape_in_key, token)
+
+
+def _unescape_in_key(escaped: re.Match[str]) -> str:
+    code = escaped[1]
+    return chr(int(code, 16)) if code else "%"
 
 
 # --- ids that users type, as in `mnc tail --id` --------------------------------------------------

@@ -41,7 +41,8 @@ class HeaderField(NamedTuple):
         path, colon, name = (it.strip() for it in entry.partition(":"))
         if path.startswith("$") or any(map(_NOT_A_FIELD.fullmatch, path.split("."))):
             raise ValueError(f"{path!r} isn't the path of a single field outside of arrays")
-        name = name if colon else path.rpartition(".")[2]
+        if not colon:
+            name = path.rpartition(".")[2]
         if not re.fullmatch(r"[A-Za-z0-9_-]{1,64}", name):
             raise ValueError(
                 f"{name!r} isn't a header's name, which has up to 64 letters, digits, - and _: "

@@ -43,10 +43,14 @@ def headers_of(events: Sequence[EncodedEvent], previous: int | None, scope: str)
         return "" if link is None else f"{HEADER}: {link}{suffix}\r\n"
 
     if not any(map(attrgetter("dead_letter"), events)):  # the usual case
-        return [line(previous), *[line(-1)] * (len(events) - 1)]
+        later_lines = [line(-1)] * (len(events) - 1)
+        return [line(previous), *later_lines]
     lines = []
     for event in events:
-        lines.append("" if event.dead_letter else line(previous))
+        if event.dead_letter:
+            lines.append("")
+        else:
+            lines.append(line(previous))
         previous = after([event], previous)
     return lines
 
@@ -56,7 +60,9 @@ def after(events: Sequence[EncodedEvent], previous: int | None) -> int | None:
     for distance, event in enumerate(reversed(events), 1):
         if event.dead_letter is None:
             return -distance
-    return previous - len(events) if previous is not None and previous < 0 else previous
+    if previous is not None and previous < 0:
+        return previous - len(events)
+    return previous
 
 
 def read(headers: Mapping[str, str]) -> int | None:
@@ -67,4 +73,6 @@ def read(headers: Mapping[str, str]) -> int | None:
 
 def resolve(link: int | None, stream_seq: StreamSeq) -> int | None:
     """Return the sequence number to which the link of the message at `stream_seq` refers."""
-    return stream_seq + link if link is not None and link < 0 else link
+    if link is not None and link < 0:
+        return stream_seq + link
+    return link

@@ -63,7 +63,9 @@ def names_collection(ns: object, collection: str) -> bool:
     if not isinstance(ns, dict):
         return False
     name = ns.get("coll")
-    return bool(collection == (f"{ns.get('db')}.{name}" if "." in collection else name))
+    if "." in collection:
+        return collection == f"{ns.get('db')}.{name}"
+    return bool(collection == name)
 
 
 @lru_cache(maxsize=16)  # only a few snapshots run at a time

@@ -28,8 +28,9 @@ class NeededImages:
         """Return the needs of a collection whose subjects or headers have fields."""
         before = 0 if before_change == "off" else PRE_IMAGE_IS_NULL
         after = 0 if full_document == "off" else DOCUMENT_IS_NULL
-        has_images = before or full_document in {"whenAvailable", "required"}
-        return cls(update=before | after if has_images else 0, delete=before)
+        if before_change == "off" and full_document not in {"whenAvailable", "required"}:
+            return cls()
+        return cls(update=before | after, delete=before)
 
     def are_missing(self, operation: str, absent_documents: int) -> bool:
         """Return whether an event lacks a needed image, given the flags of its absent documents."""

@@ -106,7 +106,8 @@ def to_value(change: ChangeEvent, *, path: Sequence[str]) -> bytes:
     """
     if change["operationType"] not in DOCUMENT_OPERATIONS:
         return to_document(change)
-    match value := value_at(change.get("fullDocument"), path):
+    value = value_at(change.get("fullDocument"), path)
+    match value:
         case None:
             return b""
         case str():
@@ -127,7 +128,7 @@ _PLAIN_DOCUMENT: Final = (Value("fullDocument", Style.PLAIN, Form.BARE, IfAbsent
 
 _DOCUMENT: Final = PayloadWriter(
     to_document,
-    to_frames({name: () if name == "delete" else _PLAIN_DOCUMENT for name in DOCUMENT_OPERATIONS}),
+    to_frames(dict.fromkeys(DOCUMENT_OPERATIONS, _PLAIN_DOCUMENT) | {"delete": ()}),
     has_transaction=False,
 )
 
@@ -147,9 +148,9 @@ def write_short_payload(change: ChangeEvent, token: ResumeToken) -> bytes:
     Fields that are too large or can't be encoded are left out.
     """
     kept: dict[str, object] = {"_id": {"_data": token.data}}
-    kept |= {
-        name: change[name] for name in _SHORT_FIELDS if name in change and _is_small(change[name])
-    }
+    for name in _SHORT_FIELDS:
+        if name in change and _is_small(change[name]):
+            kept[name] = change[name]
     return to_extended_json(kept)
 
 
@@ -184,10 +185,23 @@ def to_envelope(change: ChangeEvent, *, name: str) -> bytes:
     code = _DEBEZIUM_OPERATIONS.get(str(change["operationType"]))
     if code is None:
         return to_extended_json(change)
-    namespace, cluster_time, wall_time = map(change.get, ("ns", "clusterTime", "wallTime"))
+    namespace = change.get("ns")
     names = namespace if isinstance(namespace, dict) else {}
-    committed = cluster_time if isinstance(cluster_time, Timestamp) else None
+    wall_time = change.get("wallTime")
     wall_ms = millis(wall_time) if isinstance(wall_time, datetime) else None
+    cluster_time = change.get("clusterTime")
+    committed_ms: int | None
+    processed_ms: int | None
+    if isinstance(cluster_time, Timestamp):
+        snapshot = "false"
+        committed_ms = cluster_time.time * 1000
+        increment = cluster_time.inc
+        processed_ms = time.time_ns() // NS_PER_MS
+    else:  # a snapshot's document has only the time of reading
+        snapshot = "true"
+        committed_ms = wall_ms
+        increment = 0
+        processed_ms = wall_ms
     return to_extended_json(
         {
             "before": _document(change.get("fullDocumentBeforeChange")),
@@ -196,18 +210,17 @@ def to_envelope(change: ChangeEvent, *, name: str) -> bytes:
             "source": {
                 **_SOURCE,
                 "name": name,
-                "ts_ms": committed.time * 1000 if committed else wall_ms,
-                "snapshot": "false" if committed else "true",
+                "ts_ms": committed_ms,
+                "snapshot": snapshot,
                 "db": names.get("db"),
                 "collection": names.get("coll"),
-                "ord": committed.inc if committed else 0,
+                "ord": increment,
                 "lsid": _document(change.get("lsid")),
                 "txnNumber": change.get("txnNumber"),
                 "wallTime": wall_ms,
             },
             "op": code,
-            # The processing time. For a snapshot's document, that is the time of reading.
-            "ts_ms": time.time_ns() // NS_PER_MS if committed else wall_ms,
+            "ts_ms": processed_ms,
             "transaction": None,
         }
     )
@@ -227,22 +240,27 @@ def _frame(operation: str, name: str) -> Frame:
         pieces.append(value)
         return Raw(b"\0%d\0" % (len(pieces) - 1))  # JSON never contains a zero byte
 
-    is_snapshot = operation == "read"
     quoted = partial(Value, style=Style.STRICT, form=Form.QUOTED)
     update: object = piece(Value("updateDescription", Style.DECLINE))
     if operation == "update":
-        removed, updated, truncated = (
-            f"updateDescription.{field}"
-            for field in ("removedFields", "updatedFields", "truncatedArrays")
-        )
+        removed = "updateDescription.removedFields"
+        updated = "updateDescription.updatedFields"
+        truncated = "updateDescription.truncatedArrays"
         update = {
             "removedFields": piece(Value(removed, form=Form.NULL_IF_EMPTY)),
             "updatedFields": piece(Value(updated, form=Form.QUOTED, if_absent=IfAbsent.DECLINE)),
             "truncatedArrays": piece(Value(truncated, form=Form.TRUNCATED_ARRAYS)),
         }
-    committed = Value("clusterTime", Style.TIME, if_absent=IfAbsent.DECLINE)
-    increment = Value("clusterTime", Style.INCREMENT)
-    wall_time = Value("wallTime", Style.TIME)
+    if operation == "read":
+        snapshot = "true"
+        committed = piece(NOW)
+        increment: object = 0
+        wall_time = piece(NOW)
+    else:
+        snapshot = "false"
+        committed = piece(Value("clusterTime", Style.TIME, if_absent=IfAbsent.DECLINE))
+        increment = piece(Value("clusterTime", Style.INCREMENT))
+        wall_time = piece(Value("wallTime", Style.TIME))
     envelope = {
         "before": piece(quoted("fullDocumentBeforeChange")),
         "after": piece(quoted("fullDocument")),
@@ -250,35 +268,42 @@ def _frame(operation: str, name: str) -> Frame:
         "source": {
             **_SOURCE,
             "name": name,
-            "ts_ms": piece(NOW if is_snapshot else committed),
-            "snapshot": "true" if is_snapshot else "false",
+            "ts_ms": committed,
+            "snapshot": snapshot,
             "db": piece(Value("ns.db")),
             "collection": piece(Value("ns.coll")),
-            "ord": 0 if is_snapshot else piece(increment),
+            "ord": increment,
             "lsid": piece(quoted("lsid")),
             "txnNumber": piece(Value("txnNumber")),
-            "wallTime": piece(NOW if is_snapshot else wall_time),
+            "wallTime": wall_time,
         },
         "op": _DEBEZIUM_OPERATIONS[operation],
         "ts_ms": piece(NOW),
         "transaction": None,
     }
-    written = to_json(envelope).decode().split("\0")
-    return [pieces[int(text)] if place % 2 else text for place, text in enumerate(written)]
+    frame: list[str | Value | None] = []
+    for place, text in enumerate(to_json(envelope).decode().split("\0")):
+        if place % 2:  # literal text and the numbers of placeholders alternate
+            frame.append(pieces[int(text)])
+        else:
+            frame.append(text)
+    return frame
 
 
 def _update(description: object) -> object:
     """Return the description of an update, in which Debezium writes null for empty lists."""
     if not isinstance(description, dict):
         return None
+    removed = description.get("removedFields")
+    updated = to_extended_json(description.get("updatedFields", {})).decode()
+    truncated = [
+        {"field": array["field"], "size": array["newSize"]}
+        for array in description.get("truncatedArrays", ())
+    ]
     return {
-        "removedFields": description.get("removedFields") or None,
-        "updatedFields": to_extended_json(description.get("updatedFields", {})).decode(),
-        "truncatedArrays": [
-            {"field": array["field"], "size": array["newSize"]}
-            for array in description.get("truncatedArrays", ())
-        ]
-        or None,
+        "removedFields": removed or None,
+        "updatedFields": updated,
+        "truncatedArrays": truncated or None,
     }
 
 

@@ -31,7 +31,8 @@ def progress_template(name: str, backfill: Backfill) -> tuple[str, str, str]:
     """
     fields = write_backfill(backfill, with_query=False)
     fields["documents"] = Raw(b"\0")  # JSON never contains this character
-    fields["replayed" if isinstance(backfill, Rewind) else "after"] = Raw(b'"\0"')
+    name_of_last = "replayed" if isinstance(backfill, Rewind) else "after"
+    fields[name_of_last] = Raw(b'"\0"')
     before, between, after = _line(name, fields).split("\0")
     return before, between, after
 

@@ -28,4 +28,8 @@ def with_context(
     if not any(has_own(it) for it in events if it.headers):
         return events, context
     lines = encode_headers(context.items())
-    return [it if has_own(it) else it.replace(headers=lines + it.headers) for it in events], {}
+    traced = list(events)
+    for index, event in enumerate(events):
+        if not has_own(event):
+            traced[index] = event.replace(headers=lines + event.headers)
+    return traced, {}
