@@ -8,6 +8,7 @@ import json
 from collections.abc import Set as AbstractSet
 from functools import cache
 from hashlib import sha256
+from itertools import product
 from typing import get_args
 
 from pydantic import SecretStr
@@ -24,6 +25,7 @@ def bucket_digest(own: CollectionSettings, *, key: SecretStr | None) -> str:
 
     Add a new setting only while it has another value than its default, or every bucket is rebuilt.
     """
+    secret = key.get_secret_value() if key is not None and own.mongo_mask_fields else ""
     fields = [
         sorted(own.operations),
         own.mongo_full_document,
@@ -34,7 +36,7 @@ def bucket_digest(own: CollectionSettings, *, key: SecretStr | None) -> str:
         own.nats_subject,
         own.nats_payload,
         own.has_cloud_event_headers,
-        key.get_secret_value() if key is not None and own.mongo_mask_fields else "",
+        secret,
     ]
     if own.mongo_include_fields:
         fields.append(sorted(own.mongo_include_fields))
@@ -43,18 +45,26 @@ def bucket_digest(own: CollectionSettings, *, key: SecretStr | None) -> str:
 
 def hiding_digests(own: CollectionSettings, *, key: SecretStr | None) -> Hiding:
     """Return the digests of the settings that hide fields. `key` is MONGO_MASK_KEY."""
-    lists = own.mongo_include_fields, own.mongo_exclude_fields, own.mongo_mask_fields
     is_keyed = any(it.endswith(":hash") for it in own.mongo_mask_fields)
+    secret = key.get_secret_value() if key and is_keyed else ""
+    lists: list[object] = [
+        sorted(own.mongo_include_fields),
+        sorted(own.mongo_exclude_fields),
+        sorted(own.mongo_mask_fields),
+        secret,
+    ]
     changes = sorted(field_changes(own.mongo_pipeline), key=lambda it: it.path)
     return Hiding(
-        lists=_digest([*map(sorted, lists), key.get_secret_value() if key and is_keyed else ""]),
-        pipeline=_digest([(it.path, it.value) for it in changes]),
+        lists=_digest(lists),
+        pipeline=_digest([(change.path, change.value) for change in changes]),
     )
 
 
 def filter_digest(own: CollectionSettings) -> str | None:
     """See `Policy.filter_digest`."""
-    if own.begins_snapshot(Cause.SETTINGS) and (filters := _filters(own)):
+    if not own.begins_snapshot(Cause.SETTINGS):
+        return None
+    if filters := _filters(own):
         return FILTER_DIGEST + _digest(filters)
     return None
 
@@ -67,11 +77,8 @@ def origin_digest(own: CollectionSettings) -> str:
 @cache
 def equivalent_origin_digests(own: CollectionSettings) -> AbstractSet[str]:
     """See `Policy.equivalent_filters`. Pre- and post-images don't choose documents."""
-    return {
-        _origin_digest(own, full_document, before_change)
-        for full_document in get_args(FullDocument)
-        for before_change in get_args(BeforeChange)
-    }
+    images = product(get_args(FullDocument), get_args(BeforeChange))
+    return {_origin_digest(own, document, before_change) for document, before_change in images}
 
 
 def _origin_digest(own: CollectionSettings, full_document: str, before_change: str) -> str:

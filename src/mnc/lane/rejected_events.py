@@ -48,15 +48,15 @@ class Substitutes:
         is_too_large = isinstance(error, PayloadTooLargeError)
         policy = self.oversize if is_too_large else self.poison
         if policy == "stop":
-            advice = (
-                "set NATS_OVERSIZE=objectstore"
-                if is_too_large
-                else "set PUBLISH_ON_POISON=deadletter to continue"
-            )
+            if is_too_large:
+                advice = "set NATS_OVERSIZE=objectstore"
+            else:
+                advice = "set PUBLISH_ON_POISON=deadletter to continue"
             remedy = f"{error.remedy}, or {advice}" if error.remedy else advice
             raise type(error)(error.message, remedy=remedy, code=error.code) from error
-        has_substitute = event.short_payload if is_too_large else event.dead_letter is None
-        if not has_substitute:
+        if is_too_large and not event.short_payload:
+            raise error
+        if not is_too_large and event.dead_letter is not None:
             raise error
         if policy == "objectstore":
             # Store the payload first, so that every consumer of the message finds it.

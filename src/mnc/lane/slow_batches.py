@@ -38,7 +38,8 @@ class SlowBatches:
             self._has_begun = trio.Event()
             slow_at = next(iter(self._slow_at.values()), trio.current_time() + _SLOW_S)
             await trio.sleep_until(slow_at)
-            for keeper in [it for it, at in self._slow_at.items() if at <= trio.current_time()]:
+            slow = [keeper for keeper, at in self._slow_at.items() if at <= trio.current_time()]
+            for keeper in slow:
                 self.end(keeper)
                 keeper.hurry()
             if self._slow_at:
