@@ -3,7 +3,7 @@
 #
 # Usage: .scripts/init_nats.sh [options of `nats stream add`, such as --replicas=3 or --max-age=7d]
 #
-# This is optional: `mnc serve` creates a missing stream from its own settings: docs/retention.md.
+# This is optional: `mnc serve` creates a missing stream from its own settings: docs/sizing-and-retention.md.
 # An existing stream is left unchanged. Needs the nats command and nats-server 2.12 or newer.
 # NATS_SERVER_URL and NATS_STREAM_NAME have the same meaning as for the connector.
 set -euo pipefail

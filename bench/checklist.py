@@ -22,7 +22,7 @@ import click
 from tests.support.checklist import UNLIMITED
 from tests.support.connector import ConnectorProcess
 from tests.support.credentials import Authority
-from tests.support.manual import settings_for_a_sink
+from tests.support.manual import permissions_block, settings_for_a_sink
 
 from bench.backlog import drain, insert, store_positions
 from bench.figures import per_event_us, percentile, print_medians
@@ -30,7 +30,6 @@ from bench.latency import measure_connector
 from bench.open_loop import Load
 from bench.servers import STREAM, Servers, fresh_servers, replicated_servers
 
-_SETTINGS_PAGE = Path(__file__).parents[1] / "docs" / "settings.md"
 _COLLECTION = "orders"
 _SCRAPE_EVERY_S = 1.0
 """More often than the chart's 15 seconds, so that every backlog meets a scrape."""
@@ -90,8 +89,7 @@ def _tls_and_permissions() -> Iterator[_Setup]:
 
     The bench's own clients connect without TLS, and without restrictions.
     """
-    manual = _SETTINGS_PAGE.read_text()
-    (permissions,) = re.findall(r"^permissions: \{.+?^\}", manual, re.DOTALL | re.MULTILINE)
+    permissions = permissions_block("the connector")
     with tempfile.TemporaryDirectory(prefix="mnc-bench-") as folder:
         authority = Authority(Path(folder) / "authority")
         certificates = authority.issue("127.0.0.1")
@@ -111,6 +109,7 @@ def _tls_and_permissions() -> Iterator[_Setup]:
                 MONGO_URI=f"{servers.uri}&tls=true&tlsCAFile={authority.path}",
                 NATS_TLS_CA_FILE=str(authority.path),
                 NATS_TLS_HANDSHAKE_FIRST="true",
+                NATS_INBOX_PREFIX="_INBOX_mnc",
                 NATS_USER="mnc",
                 NATS_PASSWORD="mnc",  # noqa: S106 - of a server that lives for one round
             )
@@ -123,12 +122,7 @@ def _for_stream(permissions: str) -> str:
 @contextmanager
 def _automatic_repair() -> Iterator[_Setup]:
     with fresh_servers() as servers:
-        yield _single_instance(
-            servers,
-            MONGO_SNAPSHOT="when_needed",
-            MONGO_ON_HISTORY_LOST="snapshot",
-            MONGO_WATCH_OPERATIONS=settings_for_a_sink()["MONGO_WATCH_OPERATIONS"],
-        )
+        yield _single_instance(servers, **settings_for_a_sink())
 
 
 @contextmanager

@@ -35,7 +35,7 @@ def reference() -> Iterator[str]:
     """Yield the lines of Markdown for the exit codes and for each command."""
     yield from ("## Exit codes", "", "| Exit code | Meaning |", "| --- | --- |")
     yield from (f"| {code} | {meaning} |" for code, meaning in EXIT_CODES)
-    yield from ("", "If `head` closes the pipe early, a command can exit with 1 silently.")
+    yield from ("", "If you pipe a command into `head`, it can exit with 1 without a message.")
     yield from _subcommands(main, click.Context(main, info_name="mnc", **main.context_settings))
 
 

@@ -62,8 +62,8 @@ def _metrics() -> Iterator[str]:
 def _problems() -> Iterator[str]:
     yield from ("| Code and runbook | Severity | Cause | Remedy |", "| --- | --- | --- | --- |")
     for kind in sorted(Kind, key=lambda it: (SEVERITIES.index(it.severity), it.code)):
-        link = kind.runbook.removeprefix("docs/").removeprefix("problems.md")
-        severity = kind.severity + (", unready" if kind.readiness is Readiness.UNREADY else "")
+        link = kind.runbook.removeprefix("docs/runbooks.md")
+        severity = kind.severity + (", not ready" if kind.readiness is Readiness.UNREADY else "")
         cause, remedy = map(_with_code_spans, (kind.cause, kind.remedy))
         yield f"| [`{kind.code}`]({link}) | {severity} | {cause} | {remedy} |"
 

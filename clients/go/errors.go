@@ -23,7 +23,7 @@ var (
 		"(start without Complete, and run `mnc snapshot` for the collection)%.0w", // omits that text
 		ErrChangesLost)
 	// ErrPermissionDenied means that the NATS user lacks a permission. The error names the subject.
-	ErrPermissionDenied = errors.New("the NATS user lacks a permission (see docs/clients.md#permissions)")
+	ErrPermissionDenied = errors.New("the NATS user lacks a permission (see docs/permissions.md)")
 	// ErrDamagedPayload means that a large payload is missing from the object store, or differs
 	// from what was published.
 	ErrDamagedPayload = errors.New("a large payload is damaged " +

@@ -364,14 +364,14 @@ func (r *reader) settleDrops(ctx context.Context, first *message) error {
 func noChoice(subject string) error {
 	return fmt.Errorf("the filter %s selects some documents, without drops, renames and snapshot boundaries: "+
 		"set CollectionEvents to new(true) and apply those events only to these documents, or to new(false) "+
-		"if you keep no documents; see docs/clients.md#follow-one-partition", subject)
+		"if you keep no documents; see docs/followers.md#follow-one-partition", subject)
 }
 
 func unknownDrops(subject string) error {
 	return fmt.Errorf("the filter %s may select only some documents, but this client can read no position marker "+
 		"that says where their drops, renames and snapshot boundaries are: permit reading the marker, follow the "+
 		"whole collection, or set CollectionEvents to new(false) to do without those events; "+
-		"see docs/clients.md#follow-one-partition", subject)
+		"see docs/followers.md#follow-one-partition", subject)
 }
 
 // judge returns the audit's verdict once it has all facts.

@@ -696,7 +696,7 @@ func (g *group) checkSubjects(ctx context.Context, a *api) error {
 func (g *group) warnOfUnusedPartitions(known *publication) {
 	if known.partitions.field != "" && g.options.selection.isSingle {
 		warnf("only one replica of the worker %s works at a time, because it doesn't use the present "+
-			"partitions: see docs/outbox.md#add-or-change-partitions", g.options.Name)
+			"partitions: see docs/partitions.md#when-a-worker-ignores-partitions", g.options.Name)
 	} else if g.options.changesAtOnce() == 1 {
 		warnf("the worker %s handles one change at a time, because it started before the present "+
 			"partitions or has several collections: set Concurrency", g.options.Name)
@@ -707,7 +707,7 @@ func (g *group) warnOfLostKey(known *publication) {
 	if field := g.lostKey(known); field != "" && g.options.Concurrency > 1 && g.options.OrderBy == nil {
 		g.keyWarning.Do(func() {
 			warnf("the worker %s handles one message at a time, because NATS_SUBJECT no longer has its order "+
-				"key %s: see docs/worker-reference.md#when-the-key-leaves-the-subject", g.options.Name, field)
+				"key %s: see docs/partitions.md#when-the-key-leaves-the-subject", g.options.Name, field)
 		})
 	}
 }

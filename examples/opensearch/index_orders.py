@@ -6,7 +6,7 @@ its name in the index `customer_names`, and a changed customer corrects its orde
 handles both collections, one batch at a time, so that these two steps never overlap.
 
 All state is in OpenSearch, and every step is idempotent. After an error or a crash, the worker
-simply repeats the batch. docs/sinks.md has the setup.
+simply repeats the batch. docs/search-index.md has the setup.
 """
 
 import asyncio

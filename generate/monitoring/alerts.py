@@ -1,4 +1,4 @@
-"""The alerts. docs/operations.md explains what to do about each.
+"""The alerts. docs/runbooks.md explains what to do about each.
 
 Every aggregation and every match keeps the labels of `CONNECTOR`. Without them, a healthy connector
 would hide the outage of another.
@@ -14,7 +14,7 @@ from generate.monitoring.queries import growth
 from generate.monitoring.targets import CONNECTOR, JOB, SINK_JOB, with_service
 from mnc.nats.config.stream_usage import WARN_BEFORE_S
 
-RUNBOOKS = "docs/operations.md"
+RUNBOOKS = "docs/runbooks.md"
 
 _LANE = f"{CONNECTOR}, database, collection"
 _COLLECTION = (

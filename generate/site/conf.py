@@ -17,11 +17,16 @@ project = "mnc"
 html_title = "mnc"
 copyright = "the authors of mnc"  # noqa: A001 - Sphinx's name
 
-extensions = ["myst_parser"]
+extensions = ["myst_parser", "sphinxcontrib.mermaid"]
 include_patterns = ["*.md", "docs/*.md", "docs/dev/*.md"]
 exclude_patterns = [".*"]  # or Sphinx would look through .venv
 root_doc = "README"
 myst_heading_anchors = 4  # links lead to headings, as on GitHub
+myst_fence_as_directive = ["mermaid"]
+
+mermaid_version = "11.17.2"  # the reader's browser loads it from a CDN
+mermaid_height = "auto"
+mermaid_fullscreen = False
 
 html_theme = "furo"
 html_static_path = ["static"]

@@ -12,7 +12,8 @@ Read the core first. An event passes through its first three packages in this or
 | Around it | |
 | --- | --- |
 | `cluster`, `raft` | which instance publishes which collection |
-| `mongo`, `nats`, `nats_login` | the drivers; the Postgres sink shares the last one |
+| `mongo`, `nats` | the drivers; `nats.writers` and `nats.markers` are the protocol's writing half |
+| `nats_login` | URLs, credentials and TLS for NATS; the Postgres sink shares this package |
 | `service`, `workers` | `mnc serve`, and what it knows about consumers |
 | `commands` | the command line |
 | `config`, `telemetry` | settings; logs, metrics, traces and `/status` |

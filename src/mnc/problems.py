@@ -52,7 +52,7 @@ class _Definition:
     cause: str
     remedy: str
     runbook: str
-    """A page and a heading of the manual."""
+    """The anchor of a heading in docs/runbooks.md."""
     readiness: Readiness = Readiness.UNAFFECTED
     repair: Repair = Repair.NONE
 
@@ -61,11 +61,6 @@ _REPAIR: Final = (
     "run `mnc snapshot` for the collection to bring its consumers up to date, or `mnc dismiss` to "
     "accept the loss"
 )
-_LOSSES: Final = "problems.md#repair-or-dismiss-a-loss"
-_RESTARTS: Final = "troubleshooting.md#a-collection-keeps-restarting"
-_OPLOG_LOST: Final = "troubleshooting.md#the-oplog-has-lost-unread-changes"
-_CONSUMERS: Final = "problems.md#consumers-that-fall-behind"
-_MARKER_CONSUMERS: Final = "messages.md#consumers-without-a-filter"
 
 
 class Kind(Enum):
@@ -77,92 +72,92 @@ class Kind(Enum):
         "info",
         "the instance or a collection is starting",
         "wait; with thousands of collections, a start takes longer",
-        "troubleshooting.md#readyz-returns-503",
+        "an-instance-is-starting-or-stopping",
         Readiness.UNREADY,
     )
     STOPPING = _Definition(
         "info",
         "the instance is shutting down",
         "wait; its collections continue on another instance, or after its restart",
-        "troubleshooting.md#readyz-returns-503",
+        "an-instance-is-starting-or-stopping",
         Readiness.UNREADY,
     )
     MONGO_UNAVAILABLE = _Definition(
         "critical",
         "MongoDB can't be reached, or has no primary",
         "check the servers and the route to them with `mnc check`",
-        _RESTARTS,
+        "mongodb-cant-be-reached",
         Readiness.UNREADY,
     )
     MONGO_REJECTS = _Definition(
         "critical",
         "MongoDB rejects the login or a command",
         "correct the credentials, or grant the privilege that the error names",
-        "settings.md#privileges-in-mongodb",
+        "mongodb-rejects-a-request",
         Readiness.UNREADY,
     )
     CAPTURE_STALLED = _Definition(
         "critical",
         "a change stream doesn't advance, although nothing has failed",
         "check MongoDB's replication, and each shard",
-        "troubleshooting.md#a-change-stream-has-stalled",
+        "a-change-stream-has-stalled",
         Readiness.UNREADY,
     )
     SNAPSHOT_BLOCKED = _Definition(
         "critical",
         "MongoDB rejects the queries of a snapshot or doesn't answer them, or the collection is "
-        "replaced faster than its snapshot ends",
+        "replaced again and again; in the last case, the instance stays ready",
         "check that MongoDB is up and not overloaded, or run `mnc snapshot --cancel`",
-        "events.md#snapshots",
+        "a-snapshot-is-blocked",
         Readiness.UNREADY,
     )
     POSITION_LOST = _Definition(
         "critical",
         "MongoDB can't resume from a collection's position",
         "run `mnc forget` and then `mnc snapshot`, or set MONGO_ON_HISTORY_LOST and restart mnc",
-        _OPLOG_LOST,
+        "the-oplog-has-lost-unread-changes",
         Readiness.UNREADY,
     )
     PUBLISH_FAILING = _Definition(
         "critical",
         "JetStream doesn't acknowledge a collection's events",
         "check NATS and the route to it with `mnc check`",
-        "operations.md#mncnothingstored",
+        "the-stream-doesnt-answer",
         Readiness.UNREADY,
     )
     NATS_REJECTS = _Definition(
         "critical",
         "NATS rejects a request",
         "grant the permission, or change the stream as the error says",
-        "settings.md#permissions-in-nats",
+        "nats-rejects-a-request",
         Readiness.UNREADY,
     )
     STREAM_FULL = _Definition(
         "critical",
         "the stream, its account or its server has no room for events",
         "raise the limit, or remove messages",
-        "retention.md#when-the-stream-is-full",
+        "the-stream-is-full",
         Readiness.UNREADY,
     )
     EVENT_BLOCKED = _Definition(
         "critical",
         "a collection waits at an event that can't be read or published",
         "change the limit or the setting that the error names",
-        "guarantees.md#events-that-cant-be-published",
+        "an-event-blocks-a-collection",
         Readiness.UNREADY,
     )
     FIELD_EXPOSED = _Definition(
         "critical",
         "a collection is stopped, because its messages would reveal what the settings hide",
         "correct the setting that the message names, and restart mnc",
-        "fields.md#settings-that-would-leak",
+        "a-hidden-field-would-be-published",
         Readiness.UNREADY,
     )
     COLLECTION_FAILING = _Definition(
         "critical",
         "a collection fails with an error that no other problem code covers",
         "mnc retries; the log has the details",
-        _RESTARTS,
+        "a-collection-keeps-restarting",
         Readiness.UNREADY,
     )
 
@@ -172,79 +167,79 @@ class Kind(Enum):
         "critical",
         "unpublished changes will soon leave the oplog",
         "resume the collection or fix what delays it, or enlarge the oplog with replSetResizeOplog",
-        "problems.md#time-left-in-the-oplog",
+        "time-left-in-the-oplog",
     )
     LAG_HIGH = _Definition(
         "warning",
         "lag is high: changes wait for more than a minute",
         "a backlog drains by itself; if the lag keeps growing, check the link to NATS and "
         "MongoDB's replication",
-        "operations.md#mnccollectionlags",
+        "a-collection-lags",
     )
     CONSUMER_BEHIND = _Definition(
         "warning",
         "retention will soon remove events that a durable consumer hasn't acknowledged",
         "start or fix the consumer's service, extend the stream's retention, or delete the "
         "consumer if it is abandoned",
-        _CONSUMERS,
+        "consumers-that-fall-behind",
     )
     CONSUMER_STUCK = _Definition(
         "warning",
         "a worker or another durable consumer hasn't got past a change for a minute",
         "find the cause in its log, and with `mnc workers show NAME`",
-        "commands.md#skip-a-change",
+        "a-worker-is-stuck",
     )
     CONSUMER_STOPPED = _Definition(
         "warning",
         "changes wait for a worker or another durable consumer that is not running",
         "start or restart its service, or run `mnc workers remove NAME` if it is abandoned",
-        "commands.md#manage-workers",
+        "a-worker-isnt-running",
     )
     CONSUMER_CUT_OFF = _Definition(
         "warning",
-        "a consumer's collection is published to another stream, or to subjects that its filter "
-        "can't match, or some of its events have other partitions",
+        "a consumer misses a collection's events, because the collection's stream, subjects or "
+        "partitions have changed",
         "undo the change of the settings, or move or repartition the consumer",
-        "teams.md#a-consumer-is-cut-off",
+        "a-consumer-is-cut-off",
     )
     CONSUMER_SLOW = _Definition(
         "warning",
         "a worker is more than a minute behind, and isn't catching up",
         "check its log for failures and restarts; otherwise raise its concurrency or its batch "
         "size, or speed up its handler",
-        "commands.md#manage-workers",
+        "a-worker-is-too-slow",
     )
     CONSUMER_AT_RISK = _Definition(
         "warning",
         "a durable consumer can lose events, because it receives the position markers of a work "
         "queue or of a stream with a limit per subject",
         "give the consumer a filter that excludes the markers, such as `cs.>`",
-        _MARKER_CONSUMERS,
+        "a-consumer-receives-the-position-markers",
     )
     MARKERS_PILING_UP = _Definition(
         "warning",
         "superseded position markers pile up in a stream, because removing them could make a "
         "consumer lose events",
         "give the consumer a filter that excludes the markers, such as `cs.>`",
-        _MARKER_CONSUMERS,
+        "a-consumer-receives-the-position-markers",
     )
     CONSUMER_RECEIVES_MARKERS = _Definition(
         "info",
         "a durable consumer receives the position markers, which can delay its redeliveries",
         "give the consumer a filter that excludes the markers, such as `cs.>`",
-        _MARKER_CONSUMERS,
+        "a-consumer-receives-the-position-markers",
     )
     CONSUMERS_UNKNOWN = _Definition(
         "info",
         "mnc can't see the stream's consumers, so it can't warn before they lose events",
         "grant the optional permission to list consumers",
-        _CONSUMERS,
+        "consumers-that-fall-behind",
     )
     STREAM_FILLING = _Definition(
         "warning",
         "a stream will be full within three days",
         "raise NATS_STREAM_MAX_BYTES, or shorten NATS_STREAM_MAX_AGE",
-        "operations.md#mncstreamfillingup",
+        "the-stream-is-full",
     )
 
     # --- data is lost -----------------------------------------------------------------------------
@@ -253,13 +248,13 @@ class Kind(Enum):
         "critical",
         "the position has left the oplog, so any changes that were waiting are lost",
         "run `mnc forget` for the collection to continue from now, and then `mnc snapshot`",
-        _OPLOG_LOST,
+        "the-oplog-has-lost-unread-changes",
     )
     CHANGES_SKIPPED = _Definition(
         "critical",
         "changes were skipped, because they had left the oplog or because `mnc forget` was run",
         _REPAIR,
-        _LOSSES,
+        "repair-or-dismiss-a-loss",
         repair=Repair.SNAPSHOT | Repair.REWIND | Repair.AUTOMATIC,
     )
     STREAM_LOST = _Definition(
@@ -267,7 +262,7 @@ class Kind(Enum):
         "the stream was lost or recreated, with any events that consumers had not read",
         "first start the workers and create the other consumers that the new stream lacks; "
         f"then {_REPAIR}",
-        _LOSSES,
+        "the-stream-was-lost",
         repair=Repair.SNAPSHOT | Repair.AUTOMATIC,
     )
     CHANGES_UNCERTAIN = _Definition(
@@ -276,7 +271,7 @@ class Kind(Enum):
         "were changed, MONGO_URI named a shard, or a collection was renamed to a new name",
         "run `mnc snapshot` for the affected collections, or `mnc dismiss` to accept the loss; a "
         "loss that names no collection ends only with `mnc dismiss --discovery`",
-        _LOSSES,
+        "changes-may-have-been-skipped",
         repair=Repair.SNAPSHOT | Repair.REWIND,
     )
     DISCOVERY_SKIPPED = _Definition(
@@ -284,14 +279,14 @@ class Kind(Enum):
         "discovery skipped a gap in the oplog, and missed any collection that was both created "
         "and dropped in it",
         "these collections can't be recovered; run `mnc dismiss --discovery`",
-        _LOSSES,
+        "repair-or-dismiss-a-loss",
     )
     EVENTS_REPEATED = _Definition(
         "warning",
-        "events may have been published twice, because the stream no longer had the collection's "
-        "marker, or the end of an interrupted batch",
+        "events may have been published twice, because the stream no longer showed how far the "
+        "collection had been published",
         "check the consumers that aren't idempotent, and then run `mnc dismiss` for the collection",
-        _LOSSES,
+        "repair-or-dismiss-a-loss",
         repair=Repair.SNAPSHOT,
     )
     IMAGE_MISSING = _Definition(
@@ -300,18 +295,18 @@ class Kind(Enum):
         "because their pre- or post-images had expired or were never recorded",
         "enable pre- and post-images, or raise MongoDB's expireAfterSeconds for them; correct the "
         "consumers that rely on those fields, and then run `mnc dismiss` for the collection",
-        "problems.md#missing-pre--and-post-images",
+        "missing-pre--and-post-images",
         repair=Repair.NONE,  # a snapshot has no deletes to replace those with a wrong subject
     )
     CONSUMER_LOST_EVENTS = _Definition(
         "critical",
         "events were removed before a durable consumer acknowledged them",
-        "start or fix the consumer's service, and then run `mnc rewind` for its collections, with "
-        "the start of the loss as --to; alternatively, run `mnc snapshot`, which doesn't "
-        "republish deletes, or `mnc dismiss` to accept the loss; a rewind or a snapshot also "
-        "reaches the collections' other consumers; the first snapshot after a lost stream doesn't "
-        "end this loss; `mnc workers remove` deletes an abandoned consumer",
-        _CONSUMERS,
+        "start or fix the consumer's service; then repair the loss with `mnc rewind` to the start "
+        "of the period, or with `mnc snapshot` if deletes don't matter (both also reach the "
+        "collections' other consumers); after a lost stream, the first snapshot doesn't end this "
+        "loss; to accept the loss, run `mnc dismiss`; to delete an abandoned consumer, run `mnc "
+        "workers remove`",
+        "consumers-that-fall-behind",
         repair=Repair.SNAPSHOT | Repair.REWIND,
     )
     DEAD_LETTERS = _Definition(
@@ -319,7 +314,7 @@ class Kind(Enum):
         "dead letters: events that could not be published",
         "run `mnc dead-letters` to see the cause, fix it, and republish the documents with `mnc "
         "dead-letters retry --all`",
-        "commands.md#handle-dead-letters",
+        "dead-letters",
     )
 
     # --- servers ----------------------------------------------------------------------------------
@@ -328,54 +323,54 @@ class Kind(Enum):
         "critical",
         "NATS can't be reached",
         "check the server, NATS_SERVER_URL and the credentials with `mnc check`",
-        "troubleshooting.md#start-here",
+        "nats-cant-be-reached",
         Readiness.EXPLAINS,
     )
     STREAM_UNAVAILABLE = _Definition(
         "critical",
         "a stream doesn't answer, has no leader, or is gone",
         "start the missing NATS servers: a stream needs a majority of its replicas",
-        "operations.md#mncnothingstored",
+        "the-stream-doesnt-answer",
         Readiness.EXPLAINS,
     )
     REPLICA_OFFLINE = _Definition(
         "warning",
         "a stream works, but one of its replicas is offline",
         "start or replace the missing NATS server before you restart another one",
-        "problems.md#a-replica-of-the-stream-is-offline",
+        "a-replica-of-the-stream-is-offline",
     )
     SINGLE_REPLICA = _Definition(
         "warning",
         "a stream that mnc created in a NATS cluster has only one replica",
         "once three servers are online, set NATS_STREAM_REPLICAS=3 and restart mnc; to keep one "
         "replica, set it to 1",
-        "problems.md#the-stream-has-only-one-replica",
+        "the-stream-has-only-one-replica",
     )
     MONGO_DELAYED = _Definition(
         "warning",
         "MongoDB's replication holds changes back",
         "use rs.status() to find members that are down or lagging",
-        "troubleshooting.md#events-are-late-but-nothing-is-busy",
+        "replication-holds-changes-back",
         Readiness.EXPLAINS,
     )
     CHECKPOINT_FAILING = _Definition(
         "warning",
         "checkpoints can't be written",
         "check MongoDB, and the privileges on the checkpoint collection",
-        "settings.md#privileges-in-mongodb",
+        "mongodb-rejects-a-request",
     )
     DISCOVERY_FAILING = _Definition(
         "critical",
         "new collections can't be found",
         "fix the error before discovery's position leaves the oplog",
-        "troubleshooting.md#new-collections-cant-be-found",
+        "new-collections-cant-be-found",
         Readiness.UNREADY,
     )
     BUCKET_OUT_OF_SYNC = _Definition(
         "critical",
         "a key-value bucket may be out of sync",
         "raise the bucket's limit, or grant the permission that the error names",
-        "consumers.md#when-a-bucket-is-out-of-sync",
+        "a-key-value-bucket-is-out-of-sync",
         Readiness.UNREADY,
     )
 
@@ -385,20 +380,20 @@ class Kind(Enum):
         "critical",
         "the cluster has no leader, so the collections of missing instances aren't published",
         "start the missing instances; until then, nobody publishes their collections",
-        "operations.md#mncnoleader",
+        "the-cluster-has-no-leader",
         Readiness.UNREADY,
     )
     INSTANCE_SILENT = _Definition(
         "warning",
         "an instance is not responding",
         "read the end of its log, fix the cause, such as a full disk, and restart it",
-        "operations.md#mncinstancedown",
+        "an-instance-doesnt-respond",
     )
     INSTANCE_MISMATCHED = _Definition(
         "warning",
         "an instance can't join the cluster",
         "give all instances the same cluster size, default database and stream",
-        "moving.md#steps",
+        "an-instance-cant-join-the-cluster",
     )
 
     # --- settings ---------------------------------------------------------------------------------
@@ -409,19 +404,19 @@ class Kind(Enum):
         "publishes it",
         "finish the rolling restart, or compare `mnc config` on the instances and correct the "
         "wrong ones",
-        "problems.md#instances-with-different-settings",
+        "instances-with-different-settings",
     )
     SETTINGS_PENDING = _Definition(
         "warning",
         "a change of the settings file isn't in effect",
         "correct the file, or restart mnc",
-        "commands.md#add-or-remove-a-collection",
+        "a-changed-settings-file-isnt-in-effect",
     )
     RETENTION_DIFFERS = _Definition(
         "warning",
         "a stream or a bucket differs from the retention settings",
         "change the stream or the setting",
-        "retention.md#change-the-retention",
+        "the-retention-differs-from-the-settings",
     )
     COLLECTION_MISSING = _Definition(
         "info",
@@ -429,7 +424,7 @@ class Kind(Enum):
         "if it should exist, check MONGO_WATCH_COLLECTIONS and the default database; "
         "if it was renamed, watch the new name and run `mnc snapshot` for it; "
         "otherwise mnc watches it from its first document on",
-        "troubleshooting.md#the-instance-is-ready-but-no-events-arrive",
+        "a-watched-collection-doesnt-exist",
     )
     IMAGES_DISABLED = _Definition(
         "critical",
@@ -437,7 +432,7 @@ class Kind(Enum):
         "next update or delete can stop it",
         "enable them at once with the `collMod` command in the message, and make the application "
         "create its collections with them",
-        "problems.md#missing-pre--and-post-images",
+        "missing-pre--and-post-images",
     )
     IMAGES_UNAVAILABLE = _Definition(
         "warning",
@@ -445,27 +440,27 @@ class Kind(Enum):
         "changes are published without them",
         "enable them with the `collMod` command in the message; if no consumer needs them, stop "
         "asking for them in the collection's section",
-        "problems.md#missing-pre--and-post-images",
+        "missing-pre--and-post-images",
     )
     FILTER_INEFFECTIVE = _Definition(
         "warning",
         "a filter, an exclusion or a setting that names a field can't have its intended effect",
         "correct the setting, and check the result with `mnc check` and `mnc preview`; if a "
         "report about a field is a false alarm, run `mnc dismiss` with --fields",
-        "events.md#filters-without-their-intended-effect",
+        "filters-without-their-intended-effect",
     )
     SELECTION_INVALID = _Definition(
         "critical",
         "an entry of MONGO_WATCH_COLLECTIONS can't be watched",
         "correct the entry",
-        "settings.md#which-collections-are-watched",
+        "a-collection-cant-be-watched",
         Readiness.UNREADY,
     )
     CHECKPOINTS_SHARED = _Definition(
         "critical",
         "two connectors interfere with each other, because they share a checkpoint collection",
         "set MONGO_RESUME_TOKENS_COLLECTION to another name for one of them",
-        "settings.md#connectors-that-share-a-checkpoint-collection",
+        "connectors-that-share-a-checkpoint-collection",
         Readiness.UNREADY,
     )
 
@@ -475,7 +470,7 @@ class Kind(Enum):
         self.cause = definition.cause
         self.remedy = definition.remedy
         """The remedy for a problem that has no more specific one."""
-        self.runbook = f"docs/{definition.runbook}"
+        self.runbook = f"docs/runbooks.md#{definition.runbook}"
         self.readiness = definition.readiness
         self.repair = definition.repair
 

@@ -31,7 +31,7 @@ def test_every_log_event_is_documented():
     for path in (_ROOT / "src").rglob("*.py"):
         for event, level in _logged(path):
             logged.setdefault(event, set()).add(level)
-    text = (FOLDER / "telemetry.md").read_text()
+    text = (FOLDER / "metrics-and-log.md").read_text()
     documented = {
         event: set(levels.split(", "))
         for events, levels in re.findall(rf"^\| (`.+?`) \| ({_SHOWN}) \|", text, re.MULTILINE)
@@ -117,13 +117,14 @@ def test_paths_mentioned_in_the_manual_exist(page):
     text = page.read_text()
     for path in re.findall(r"(?<![\w/])\.(?:scripts|k8s|ci)/[\w./-]*\w", text):
         assert (_ROOT / path).exists(), path
+    text = re.sub(r"\[`([\w.]+)`\]\([\w./]+/\1\)", "", text)  # the test of links checks these
     for path in re.findall(r"`((?:\w+/)+(?:\w+\.py)?|\w+\.py)`", text):
         places = (_ROOT, _ROOT / "src" / "mnc")
         assert any((place / path).exists() for place in places), path
 
 
-_COMMIT = re.compile(r"(?<![\w-])(?=\d*[a-f])(?=[a-f]*\d)[0-9a-f]{7,8}(?![\w-])")
-"""An abbreviated commit id. Ids of documents and digests are longer."""
+_COMMIT = re.compile(r"(?<![\w-])(?=\d*[a-f])(?=[a-f]*\d)[0-9a-f]{7,8}(?![\w…-])")
+"""An abbreviated commit id. Ids of documents and digests are longer, or end with an ellipsis."""
 
 _MAY_NAME_COMMITS = {"architecture.md", "releasing.md"}
 

@@ -28,6 +28,7 @@ import pytest
 from tests.support.consumers import CLIENT_PACKAGES, CLIENT_VERSION, require_current_node, run_tool
 from tests.support.forked import start_program
 from tests.support.jetstream import publish_message
+from tests.support.manual import permissions_block
 from tests.support.waiting import wait_until
 
 _HERE = Path(__file__).parent
@@ -36,9 +37,13 @@ _TIMEOUT_S = 60
 
 
 def manual_permissions(inbox="_INBOX"):
-    """Return the subjects that the manual permits a consumer of `users` with this inbox prefix."""
-    section = (_ROOT / "docs" / "clients.md").read_text().partition("\n## Permissions\n")[2]
-    publish, subscribe = section.split("```")[1].replace("_INBOX_mailer", inbox).split("subscribe:")
+    """Return the subjects that the manual permits a follower of `users` with this inbox prefix."""
+    return permitted_subjects(permissions_block("a follower or the Postgres sink"), inbox)
+
+
+def permitted_subjects(block, inbox):
+    """Return the subjects in the manual's block for the user `mailer`, with this inbox prefix."""
+    publish, subscribe = block.replace("_INBOX_mailer", inbox).split("subscribe:")
     return {
         "publish": re.findall(r'"(.+)"', publish),
         "subscribe": re.findall(r'"(.+)"', subscribe),

@@ -31,11 +31,12 @@ from itertools import count
 from pathlib import Path
 
 import pytest
-from tests.conformance.harness import manual_permissions
+from tests.conformance.harness import permitted_subjects
 from tests.conformance.streams import LinkedStream, UnlinkedStream
 from tests.support.consumers import CLIENT_VERSION, run_tool
 from tests.support.forked import start_program
 from tests.support.jetstream import ask_jetstream
+from tests.support.manual import permissions_block
 from tests.support.waiting import wait_until
 
 _HERE = Path(__file__).parent
@@ -64,15 +65,19 @@ _DEFAULTS = {
 }
 
 
-def worker_permissions(*, has_partitions=False, has_several_collections=False):
+def worker_permissions(*, has_partitions=False, has_several_collections=False, inbox="_INBOX"):
     """Return exactly what the manual grants a worker."""
-    manual = (_HERE.parents[1] / "docs" / "worker-reference.md").read_text()
-    block = manual.partition("\n## Permissions\n")[2].split("```")[1]
+    block = permissions_block("a worker")
     if not has_several_collections:
-        block = block.partition("# only with " + ("several" if has_partitions else "partitions"))[0]
-    permissions = manual_permissions()
-    permissions["publish"] += re.findall(r'"(.+)"', block)
-    return permissions
+        block = _without_subject(block, "only with several collections or a glob")
+        if not has_partitions:
+            block = _without_subject(block, "only with partitions")
+    return permitted_subjects(block, inbox)
+
+
+def _without_subject(block, comment):
+    before, after = re.split(rf"# {comment}\n.*\n", block)
+    return before + after
 
 
 def install_program(drivers, language, name, source):

@@ -12,6 +12,7 @@ from generate.monitoring.alerts import groups
 from tests.deploy.charts import templated
 from tests.deploy.checkout import ROOT
 from tests.deploy.manifests import production_copy, rendered, the
+from tests.support.manual import code_blocks
 
 _VALUES = yaml.safe_load((FOLDER / "values.yaml").read_text())
 _SCHEMA = json.loads((FOLDER / "values.schema.json").read_text())
@@ -75,8 +76,7 @@ def test_the_documented_steps_make_the_runbook_links_of_alerts_absolute(tmp_path
     The manual gives Helm values and a shell command that turn the paths into full URLs. Both must
     leave the rest of the alert rules unchanged.
     """
-    page = (ROOT / "docs" / "operations.md").read_text()
-    values, command = re.findall(r"```\w+\n(.*?)```", page, re.DOTALL)
+    values, command = code_blocks("monitoring.md", "Set up alerts")
     (tmp_path / ".k8s").symlink_to(ROOT / ".k8s")
     subprocess.run(["sh", "-c", command], cwd=tmp_path, check=True)
     absolute = json.dumps(groups()).replace(

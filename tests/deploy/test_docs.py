@@ -6,7 +6,7 @@ import re
 import yaml
 from tests.deploy.checkout import ROOT
 from tests.deploy.manifests import rendered
-from tests.support.manual import PAGES
+from tests.support.manual import PAGES, page_text
 
 from mnc.nats.config.stream_config import RECOMMENDED_NATS
 
@@ -27,7 +27,7 @@ def test_compose_and_the_development_cluster_run_the_recommended_nats_server():
     The manual must name that version too.
     """
     version = ".".join(map(str, RECOMMENDED_NATS))
-    assert f"This manual assumes nats-server {version} or newer" in _TEXT
+    assert f"| nats-server | {version} or newer;" in page_text("servers.md")
     for name in ("compose.yaml", ".k8s/infra/nats.yaml"):
         tags = re.findall(r"image: nats:(\S+)", (ROOT / name).read_text())
         assert tags == [f"{version}-alpine"], name

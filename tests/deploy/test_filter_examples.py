@@ -31,7 +31,7 @@ def _read(query):
 
 
 def test_the_query_with_an_operator_is_the_same_in_each_format(tmp_path):
-    page = "docs/events.md"
+    page = "docs/filters.md"
     compose = yaml.safe_load(_through_compose(_block(page, "# compose.yaml")))
     manifests = templated(yaml.safe_load(_block(page, "# values.yaml")), tmp_path)
     (config_map,) = (it for it in manifests if it["kind"] == "ConfigMap")
@@ -41,7 +41,7 @@ def test_the_query_with_an_operator_is_the_same_in_each_format(tmp_path):
 
 
 def test_a_second_connector_has_the_same_settings_in_compose_and_helm(tmp_path):
-    page = "docs/teams.md"
+    page = "docs/several-connectors.md"
     service = yaml.safe_load(_block(page, "services:"))["services"]["copies"]
     lines = [
         it for name in service["env_file"] for it in _block(page, f"# {name}").splitlines()[1:]

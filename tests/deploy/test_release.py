@@ -26,7 +26,7 @@ def test_the_release_script_builds_all_artifacts_with_checksums(tmp_path):
     out = tmp_path / "dist"
     foreign = tmp_path / f"mnc-{__version__}-cp311-abi3-macosx_11_0_arm64.whl"
     with zipfile.ZipFile(foreign, "w") as files:
-        files.writestr("mnc/docs/problems.md", "")
+        files.writestr("mnc/docs/runbooks.md", "")
     environ = {**os.environ, "MNC_IMAGE": "registry.test/mnc", "MNC_WHEELS": str(tmp_path)}
     done = subprocess.run([_SCRIPT, out], env=environ, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
@@ -38,7 +38,7 @@ def test_the_release_script_builds_all_artifacts_with_checksums(tmp_path):
         assert wheel.name.partition("-cp311-")[2] in (ROOT / "docs" / "deployment.md").read_text()
     for wheel in out.glob("mnc-*.whl"):
         with zipfile.ZipFile(wheel) as files:
-            assert "mnc/docs/problems.md" in files.namelist(), "the web UI links to the manual"
+            assert "mnc/docs/runbooks.md" in files.namelist(), "the web UI links to the manual"
     chart = f"mnc-chart-{__version__}.tgz"
     assert {path.name for path in out.iterdir()} == {
         *archives,

@@ -1,4 +1,4 @@
-"""The documentation site has no dead links and works offline."""
+"""The documentation site has no dead links and works offline except for its diagrams."""
 
 import re
 import threading
@@ -13,6 +13,7 @@ from tests.support.missing import skip_or_fail
 pytestmark = pytest.mark.slow
 
 _LOADS = re.compile(r"""(<(script|img|link|iframe)\b[^>]*|url\(["']?|@import ["'])(https?:|//)""")
+_IMPORTS = re.compile(r"""\bimport\b[^;\n]*["']((?:https?:)?//[^"']+)""")
 
 
 @pytest.fixture(scope="module")
@@ -37,17 +38,28 @@ def url(site):
         server.shutdown()
 
 
-def test_the_site_loads_no_external_resources(site):
-    """The documentation must work without internet access."""
+def test_the_site_loads_no_external_resources_but_mermaid(site):
+    """Without internet access, the pages work, and show the source of their diagrams."""
+    imported = set()
     for path in site.rglob("*"):
         if path.suffix in {".html", ".css"}:
             assert not _LOADS.search(path.read_text()), path
+            imported.update(_IMPORTS.findall(path.read_text()))
+    (script,) = imported
+    assert script.startswith("https://cdn.jsdelivr.net/npm/mermaid@")
+
+
+def test_each_diagram_is_handed_to_mermaid(site):
+    in_manual = sum(page.read_text().count("```mermaid\n") for page in PAGES)
+    pages = (site / page.relative_to(ROOT).with_suffix(".html") for page in PAGES)
+    on_site = sum(page.read_text().count('class="mermaid"') for page in pages)
+    assert on_site == in_manual > 0
 
 
 def test_the_site_search_finds_the_pages_that_mention_a_setting(url, open_tab):
     """The search runs in JavaScript, so the test uses a real browser."""
     tab = open_tab(f"{url}/search.html?q=MONGO_PIPELINE")
-    for page in ("Settings", "Choose what is published"):
+    for page in ("Settings", "Filters"):
         tab.sees(page, within="#search-results")
 
 
@@ -55,4 +67,13 @@ def test_the_sidebar_lists_every_documentation_page(url, open_tab):
     tab = open_tab(f"{url}/")
     assert len(tab.texts(".sidebar-tree a")) == len(PAGES) - 1
     groups = [text.lower() for text in tab.texts(".sidebar-tree .caption")]
-    assert groups == ["getting started", "guides", "operations", "reference", "for contributors"]
+    assert groups == [
+        "start",
+        "publish",
+        "consume",
+        "use cases",
+        "operate",
+        "fix",
+        "reference",
+        "for contributors",
+    ]

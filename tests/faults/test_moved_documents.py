@@ -57,7 +57,7 @@ def published(deployment, collection="users"):
 
 
 def copy_users(deployment):
-    """Return the documents that a consumer has, by their ids, if it follows docs/sinks.md."""
+    """Return the documents that a consumer has, by their ids, if it follows docs/followers.md."""
     documents = {}
     for operation, document_id, document in read_users(deployment):
         if operation in {"drop", "rename"}:

@@ -149,7 +149,7 @@ def test_mnc_and_the_postgres_sink_recover_from_silently_dropped_connections(
         }
         program = (sys.executable, "-B", "-c", _QUICK_SINK) if is_quick else SINK
         sink = start_process([*program, "users", "movies"], world.env | env)
-        for page in () if is_quick else ("consumers.md", "workers.md"):
+        for page in () if is_quick else ("nats-consumers.md", "workers.md"):
             program = _from_manual(page, system.gateway(page, nats_server).port, deployment.stream)
             system.consumers.append(start_process(program, CLIENT_PATH))
         _wait(lambda: to_mongo.forgotten, "the probe of the oplog")

@@ -81,7 +81,7 @@ def is_documented(item):
     """Return whether the manual has each name of an item: its fields, option, path, and so on."""
     kind, subject, *details = item.split()
     is_of_command = (kind, subject) == ("json", "mnc") and details[0] != "status"
-    if kind in {"exit", "piped"} or is_of_command:  # docs/cli.md promises these as a whole
+    if kind in {"exit", "piped"} or is_of_command:  # docs/commands.md promises these as a whole
         return True
     names = [it for it in details if it.startswith(("/", "--"))]
     names += re.findall(r"\w+", " ".join(it for it in details if it.startswith(".")))

@@ -1,4 +1,4 @@
-"""The retention that docs/production.md asks for, with which tests and benchmarks run.
+"""The retention that docs/production-checklist.md asks for, with which tests and benchmarks run.
 
 It decides how events are published, so a stream without limits would exercise the wrong code.
 """

@@ -2,7 +2,7 @@
 {{- $connector := include "mnc.connector" . | fromYaml }}
 {{- /* Kubernetes cuts a pod's name after 58 characters, and adds five random ones. */}}
 {{- $sinkPods := print (include "mnc.sink.fullname" .) "-" | trunc 58 }}
-{{- $runbooks := .Values.monitoring.runbookUrl | default "docs/operations.md" }}
+{{- $runbooks := .Values.monitoring.runbookUrl | default "docs/runbooks.md" }}
 {{- /* A workload that the values have stopped isn't an outage. */}}
 {{- $isStopped := dict
   "MncAllInstancesDown" (eq (toString .Values.replicas) "0")
@@ -11,7 +11,7 @@
 {{- $rules := list }}
 {{- range ((.Files.Get "files/rules.yaml" | fromYaml).groups | first).rules }}
   {{- $_ := set . "expr" (.expr | replace "<namespace>" $.Release.Namespace | replace "<name>" $connector.name | replace "<sink pods>" $sinkPods) }}
-  {{- $_ := set .annotations "runbook_url" (replace "docs/operations.md" $runbooks .annotations.runbook_url) }}
+  {{- $_ := set .annotations "runbook_url" (replace "docs/runbooks.md" $runbooks .annotations.runbook_url) }}
   {{- $lacksSink := and (hasPrefix "MncPostgres" .alert) (not ($.Values.postgresSink).enabled) }}
   {{- if not (or $lacksSink (get $isStopped .alert)) }}{{ $rules = append $rules . }}{{ end }}
 {{- end }}

@@ -1,4 +1,4 @@
-# Alerts and a dashboard; see docs/operations.md. Needs the Prometheus operator and
+# Alerts and a dashboard; see docs/monitoring.md#set-up-alerts. Needs the Prometheus operator and
 # kube-state-metrics. dashboard.json, rules.yaml and prometheusrule.yaml are generated.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component

@@ -15,7 +15,7 @@ groups:
         }}{{ end }}
       description: Changes don't arrive, are lost, or soon will be. `mnc status` and the web UI show what
         is affected, the cause and the remedy.
-      runbook_url: docs/operations.md#mnccriticalproblem
+      runbook_url: docs/runbooks.md#mnccriticalproblem
   - alert: MncProblem
     expr: (max by (namespace, job, service, code, subject) (max_over_time(mnc_problem_subjects{code=~"consumer_(stuck|stopped|slow)"}[7m]))
       and on (namespace, job, service, subject) max_over_time(mnc_problem_subjects{code=~"consumer_(stuck|stopped|slow)"}[2m]))
@@ -29,7 +29,7 @@ groups:
       summary: mnc reports the problem {{ $labels.code }}{{ if $labels.subject }} of {{ $labels.subject
         }}{{ end }}
       description: '`mnc status` and the web UI show what is affected, the cause and the remedy.'
-      runbook_url: docs/operations.md#mncproblem
+      runbook_url: docs/runbooks.md#mncproblem
   - alert: MncWorkerGivesUp
     expr: max by (namespace, job, service, stream, worker) (mnc_worker_given_up_changes) > min by (namespace,
       job, service, stream, worker) (min_over_time(mnc_worker_given_up_changes[30m]))
@@ -39,7 +39,7 @@ groups:
       summary: The worker {{ $labels.worker }} gives up changes
       description: Changes have used up `max_attempts` or failed with `PermanentError` in the last 30
         minutes. The worker's log has their errors.
-      runbook_url: docs/operations.md#mncworkergivesup
+      runbook_url: docs/runbooks.md#mncworkergivesup
   - alert: MncAllInstancesDown
     expr: (count by (namespace, service) (up{job="mnc"} or (count_over_time(up{job="mnc"}[1h]) unless
       on (namespace, pod, instance) up{job="mnc"}) or label_replace(kube_statefulset_replicas{statefulset="mnc"}
@@ -53,7 +53,7 @@ groups:
       summary: All mnc instances are down
       description: Prometheus can't scrape any instance of this connector. Publishing resumes without
         loss when one is back, provided that the oplog still covers the outage.
-      runbook_url: docs/operations.md#mncallinstancesdown
+      runbook_url: docs/runbooks.md#mncallinstancesdown
   - alert: MncInstanceDown
     expr: up{job="mnc"} == 0
     for: 2m
@@ -63,7 +63,7 @@ groups:
       summary: '{{ $labels.pod }} {{ $labels.instance }} is down'
       description: Prometheus can't scrape this instance. The others take over its collections only while
         a majority of the instances is running.
-      runbook_url: docs/operations.md#mncinstancedown
+      runbook_url: docs/runbooks.md#mncinstancedown
   - alert: MncInstanceNotReady
     expr: kube_pod_status_ready{condition="true", pod=~"mnc-[0-9]+"} == 0 or (kube_pod_status_ready{condition="true"}
       == 0 and on (namespace, pod) up{job="mnc"})
@@ -73,7 +73,7 @@ groups:
     annotations:
       summary: '{{ $labels.pod }} isn''t ready'
       description: The instance's /readyz endpoint gives the reason.
-      runbook_url: docs/operations.md#mncinstancenotready
+      runbook_url: docs/runbooks.md#mncinstancenotready
   - alert: MncNoLeader
     expr: sum by (namespace, job, service) (mnc_raft_is_leader) == 0
     for: 1m
@@ -83,7 +83,7 @@ groups:
       summary: The mnc cluster has no leader
       description: 'The cluster has lost its quorum: fewer than a majority of RAFT_CLUSTER_SIZE instances
         can communicate through NATS. The collections of the missing instances aren''t published.'
-      runbook_url: docs/operations.md#mncnoleader
+      runbook_url: docs/runbooks.md#mncnoleader
   - alert: MncLeaderChanges
     expr: max by (namespace, job, service) (increase(mnc_raft_elections_total[15m])) > 3
     for: 5m
@@ -92,7 +92,7 @@ groups:
     annotations:
       summary: The mnc cluster keeps electing new leaders
       description: Instances are stalling or losing their connection to NATS.
-      runbook_url: docs/operations.md#mncleaderchanges
+      runbook_url: docs/runbooks.md#mncleaderchanges
   - alert: MncInstanceStalls
     expr: sum by (namespace, job, service, pod, instance) (increase(mnc_event_loop_stall_seconds_count[10m]))
       - sum by (namespace, job, service, pod, instance) (increase(mnc_event_loop_stall_seconds_bucket{le="0.5"}[10m]))
@@ -104,7 +104,7 @@ groups:
       summary: '{{ $labels.pod }} {{ $labels.instance }} stalls for more than half a second'
       description: The event loop is blocked, so the instance misses heartbeats, which can trigger a failover.
         Check its CPU limit and the load of the node.
-      runbook_url: docs/operations.md#mncinstancestalls
+      runbook_url: docs/runbooks.md#mncinstancestalls
   - alert: MncCollectionStopped
     expr: max by (namespace, job, service, database, collection) (mnc_lane_capturing) == 0 unless max
       by (namespace, job, service, database, collection) (mnc_lane_paused) > 0
@@ -115,7 +115,7 @@ groups:
       summary: Changes of {{ if $labels.collection }}{{ $labels.database }}.{{ $labels.collection }}{{
         else }}some other collection{{ end }} are not being captured
       description: Run `mnc status` or open the web UI to see the error and its remedy.
-      runbook_url: docs/operations.md#mnccollectionstopped
+      runbook_url: docs/runbooks.md#mnccollectionstopped
   - alert: MncNothingStored
     expr: max by (namespace, job, service, database, collection) (max_over_time(mnc_lane_inflight_bytes[2m]))
       > 0 unless sum by (namespace, job, service, database, collection) (increase(mnc_events_published_total[2m]))
@@ -128,7 +128,7 @@ groups:
         else }}some other collection{{ end }} are captured, but not published
       description: The stream isn't acknowledging events, or they wait for a stalled snapshot. `mnc status`
         gives the reason.
-      runbook_url: docs/operations.md#mncnothingstored
+      runbook_url: docs/runbooks.md#mncnothingstored
   - alert: MncCollectionLags
     expr: histogram_quantile(0.9, sum by (namespace, job, service, database, collection, le) (rate(mnc_lag_seconds_bucket[5m])))
       > 60
@@ -140,7 +140,7 @@ groups:
         }}{{ else }}some other collection{{ end }} is above one minute
       description: 'If mnc_ack_seconds is high, NATS is slow to acknowledge. If mnc_capture_waits_seconds_total
         grows, capture is under backpressure: MongoDB produces events faster than the stream stores them.'
-      runbook_url: docs/operations.md#mnccollectionlags
+      runbook_url: docs/runbooks.md#mnccollectionlags
   - alert: MncStreamFillingUp
     expr: min by (namespace, job, service, stream) (mnc_stream_full_in_seconds) < 259200
     for: 15m
@@ -150,7 +150,7 @@ groups:
       summary: Stream {{ $labels.stream }} will be full within three days
       description: Publishing stalls while the stream is full. Raise NATS_STREAM_MAX_BYTES or the account's
         storage, or shorten NATS_STREAM_MAX_AGE.
-      runbook_url: docs/operations.md#mncstreamfillingup
+      runbook_url: docs/runbooks.md#mncstreamfillingup
   - alert: MncErrors
     expr: sum by (namespace, job, service, database, collection, kind) (increase(mnc_errors_total{collection!=""}[10m]))
       > 5
@@ -161,7 +161,7 @@ groups:
       summary: '{{ if $labels.collection }}{{ $labels.database }}.{{ $labels.collection }}{{ else }}some
         other collection{{ end }} has recurring errors of kind {{ $labels.kind }}'
       description: Search the log for this kind to find the cause and the remedy.
-      runbook_url: docs/operations.md#mncerrors
+      runbook_url: docs/runbooks.md#mncerrors
   - alert: MncDeadLetters
     expr: sum by (namespace, job, service, database, collection, kind) ((mnc_events_dead_lettered_total
       unless mnc_events_dead_lettered_total offset 10m unless (mnc_events_dead_lettered_total == last_over_time(mnc_events_dead_lettered_total[1d]
@@ -174,7 +174,7 @@ groups:
         else }}some other collection{{ end }} were dead-lettered ({{ $labels.kind }})
       description: These events could not be published. Run `mnc dead-letters` to see why, and to retry
         or discard them.
-      runbook_url: docs/operations.md#mncdeadletters
+      runbook_url: docs/runbooks.md#mncdeadletters
   - alert: MncPostgresAllSinksDown
     expr: count by (namespace, service) (label_replace(up{job="mnc-postgres-sink"} or (count_over_time(up{job="mnc-postgres-sink"}[1h])
       unless on (namespace, pod, instance) up{job="mnc-postgres-sink"}), "service", "$1", "pod", "(.+)-postgres-sink-.+")
@@ -190,7 +190,7 @@ groups:
       summary: All Postgres sinks are down
       description: Prometheus can't scrape any sink of this connector. The tables catch up when one is
         back, provided that the stream's retention covers the outage.
-      runbook_url: docs/operations.md#mncpostgresallsinksdown
+      runbook_url: docs/runbooks.md#mncpostgresallsinksdown
   - alert: MncPostgresSinkDown
     expr: up{job="mnc-postgres-sink"} == 0
     for: 5m
@@ -199,7 +199,7 @@ groups:
     annotations:
       summary: The Postgres sink {{ $labels.pod }} {{ $labels.instance }} is down
       description: Prometheus can't scrape this sink. Without a standby, its tables are stale.
-      runbook_url: docs/operations.md#mncpostgressinkdown
+      runbook_url: docs/runbooks.md#mncpostgressinkdown
   - alert: MncPostgresNoTables
     expr: up{job="mnc-postgres-sink"} == 1 unless on (namespace, job, service, instance) mnc_postgres_table_state
     for: 10m
@@ -208,7 +208,7 @@ groups:
     annotations:
       summary: The Postgres sink {{ $labels.pod }} {{ $labels.instance }} has no tables
       description: Its globs match no collection, or it hasn't reached NATS since it started.
-      runbook_url: docs/operations.md#mncpostgresnotables
+      runbook_url: docs/runbooks.md#mncpostgresnotables
   - alert: MncPostgresTableStopped
     expr: max by (namespace, job, service, collection, table) (label_replace(mnc_postgres_table_state{state="stopped"},
       "service", "$1", "pod", "(.+)-postgres-sink-.+")) == 1
@@ -218,7 +218,7 @@ groups:
     annotations:
       summary: The Postgres table {{ $labels.table }} has stopped
       description: An operator has to act. The sink's log has the cause and the remedy.
-      runbook_url: docs/operations.md#mncpostgrestablestopped
+      runbook_url: docs/runbooks.md#mncpostgrestablestopped
   - alert: MncPostgresTableBehind
     expr: max by (namespace, job, service, collection, table) (label_replace(mnc_postgres_table_state,
       "service", "$1", "pod", "(.+)-postgres-sink-.+")) unless max by (namespace, job, service, collection,
@@ -232,7 +232,7 @@ groups:
       summary: The Postgres table {{ $labels.table }} is more than two minutes behind
       description: Queries return stale rows. Postgres or NATS is unavailable, the table is locked, or
         the sink has a backlog. The sink's /readyz endpoint gives the reason.
-      runbook_url: docs/operations.md#mncpostgrestablebehind
+      runbook_url: docs/runbooks.md#mncpostgrestablebehind
   - alert: MncPostgresTableStale
     expr: min by (namespace, job, service, collection, table) (label_replace(mnc_postgres_source_lag_seconds,
       "service", "$1", "pod", "(.+)-postgres-sink-.+")) > 120 and max by (namespace, job, service, collection,
@@ -246,7 +246,7 @@ groups:
       summary: The Postgres table {{ $labels.table }} is more than two minutes behind MongoDB
       description: The sink works, but mnc doesn't confirm that the stream has the changes of {{ $labels.collection
         }}. Run `mnc status`.
-      runbook_url: docs/operations.md#mncpostgrestablestale
+      runbook_url: docs/runbooks.md#mncpostgrestablestale
   - alert: MncPostgresTableIncomplete
     expr: min by (namespace, job, service, collection, table) (label_replace(mnc_postgres_table_complete,
       "service", "$1", "pod", "(.+)-postgres-sink-.+")) == 0
@@ -257,7 +257,7 @@ groups:
       summary: The Postgres table {{ $labels.table }} is incomplete
       description: The table may lack documents, or keep deleted ones. Unless a snapshot of {{ $labels.collection
         }} is running, request one with `mnc snapshot`.
-      runbook_url: docs/operations.md#mncpostgrestableincomplete
+      runbook_url: docs/runbooks.md#mncpostgrestableincomplete
   - alert: MncPostgresRowsSetAside
     expr: max by (namespace, job, service, collection, table) (label_replace(mnc_postgres_rows_set_aside,
       "service", "$1", "pod", "(.+)-postgres-sink-.+")) > 0
@@ -267,4 +267,4 @@ groups:
     annotations:
       summary: Postgres rejects {{ $value }} documents of the table {{ $labels.table }}
       description: Their rows are missing or stale until the documents fit. The sink's log names the constraint.
-      runbook_url: docs/operations.md#mncpostgresrowssetaside
+      runbook_url: docs/runbooks.md#mncpostgresrowssetaside

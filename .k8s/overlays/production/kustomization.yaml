@@ -21,7 +21,7 @@ configMapGenerator:
     behavior: merge
     literals:
       - MONGO_WATCH_COLLECTIONS=users,movies
-      # An existing stream keeps its own limit: docs/retention.md.
+      # An existing stream keeps its own limit: docs/sizing-and-retention.md.
       - NATS_NEW_STREAM_MAX_AGE=7d
   # - name: mnc-config
   #   files: [mnc.toml]

@@ -86,7 +86,7 @@ const noChoice = (subject) =>
   new TypeError(
     `the filter ${subject} selects some documents, without drops, renames and snapshot ` +
       "boundaries: set collectionEvents to true and apply those events only to these documents, or " +
-      "to false if you keep no documents; see docs/clients.md#follow-one-partition",
+      "to false if you keep no documents; see docs/followers.md#follow-one-partition",
   );
 
 /** @param {string} subject */
@@ -95,7 +95,7 @@ const unknownDrops = (subject) =>
     `the filter ${subject} may select only some documents, but this client can read no position ` +
       "marker that says where their drops, renames and snapshot boundaries are: permit reading the " +
       "marker, follow the whole collection, or set collectionEvents to false to do without those " +
-      "events; see docs/clients.md#follow-one-partition",
+      "events; see docs/followers.md#follow-one-partition",
   );
 
 /** Fetches what the audit asks for, and replaces its consumer after every interruption. */

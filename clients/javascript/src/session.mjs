@@ -189,7 +189,7 @@ export class Api {
           const verb = error.operation === "publish" ? "publish" : "subscribe";
           const subject = error.subject.replace(/^(\$JS\.ACK\..+)(\.\d+){5}$/, "$1.>");
           const text = `the NATS user lacks the permission to ${verb} to ${subject}`;
-          fail(new PermissionDeniedError(`${text}: see docs/clients.md#permissions`));
+          fail(new PermissionDeniedError(`${text}: see docs/permissions.md`));
         };
         listeners.add(onStatus);
         signal?.addEventListener("abort", onAbort);

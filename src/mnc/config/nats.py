@@ -35,7 +35,7 @@ class NatsSecurity(BaseModel):
     precedence."""
     nats_creds_file: Annotated[_Text, Allowed("the path of a .creds file")] = None
     """A .creds file with the user JWT and nkey seed to authenticate with."""
-    nats_nkey_seed: Annotated[SecretStr | None, Allowed("SU and 56 more letters and digits")] = None
+    nats_nkey_seed: Annotated[SecretStr | None, Allowed("58 characters that begin with SU")] = None
     """The nkey seed to authenticate with."""
     nats_user: Annotated[_Text, Allowed("a name")] = None
     """The user to authenticate as, with NATS_PASSWORD."""
@@ -61,7 +61,7 @@ class NatsSecurity(BaseModel):
     nats_js_api_prefix: Annotated[
         str | None,
         Field(pattern=rf"^{_SUBJECT_PART}(\.{_SUBJECT_PART})*\.?$"),
-        Allowed("the subject to which the account imports $JS.API.>, without .>"),
+        Allowed("a prefix such as JS.store.API, if the account imports JS.store.API.>"),
     ] = None
     """The JetStream API prefix, if the stream is in another account. Defaults to $JS.API."""
     nats_tls_ca_file: Annotated[

@@ -33,7 +33,8 @@ class CollectionMetrics:
         )
         self.incomplete = lane_counter(
             "mnc_events_incomplete",
-            "Change events whose document is missing or not exact, by field and reason.",
+            "Events that lack the document that the label `field` names, such as fullDocument. If "
+            "`field` is empty, events that JSON can't represent exactly. `reason` says why.",
             "field",
             "reason",
         )
@@ -60,7 +61,7 @@ class CollectionMetrics:
         )
         self.ack_seconds = lane_histogram(
             "mnc_ack_seconds",
-            "Time from submitting a batch to its acknowledgement, including the wait for its turn.",
+            "Time until NATS acknowledges a batch, including the wait behind other batches.",
             bounds=_LATENCY_BUCKETS_S,
         )
         self.lag_seconds = lane_histogram(

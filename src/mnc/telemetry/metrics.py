@@ -51,8 +51,8 @@ _MAX_REMOVALS_PER_CALL = 100
 OPLOG_TIME_LEFT = Family(
     "gauge",
     "mnc_oplog_time_left_seconds",
-    "Time until the position of a collection or of discovery leaves the oplog, unless it advances; "
-    "+Inf until the oplog is first truncated, unless there is a forecast.",
+    "Time until the oplog would overwrite unread changes, if a collection or discovery stopped "
+    "now. +Inf if the oplog hasn't overwritten anything yet, and mnc can't forecast when it will.",
 )
 
 
@@ -93,14 +93,14 @@ class Metrics(CollectionMetrics):
         )
         self.stall_seconds = histogram(
             "mnc_event_loop_stall_seconds",
-            "The longest stall of the event loop, measured twenty times a second.",
+            "A histogram of the event loop's longest stall in each 50 milliseconds.",
             buckets=_STALL_BUCKETS_S,
         )
 
         self.publish_mode = gauge(
             "mnc_publish_mode",
-            "1 for the stream's current publishing mode; /status lists the guarantees that it "
-            "lacks.",
+            "1 for the stream's publishing mode, which is in the label `mode`, such as `atomic`. "
+            "/status lists the guarantees that this mode lacks.",
             ("stream", "mode"),
         )
         self.streams = StreamMetrics()

@@ -17,7 +17,7 @@ _GAUGES: Final[Sequence[tuple[str, str, Callable[[StreamStatus], float]]]] = (
     ),
     (
         "mnc_stream_payload_bytes",
-        "The part of mnc_stream_bytes that is in the payload bucket.",
+        "The part of mnc_stream_bytes that large payloads take in the object store.",
         lambda usage: usage["payload_bytes"],
     ),
     (
@@ -53,7 +53,7 @@ _CONSUMER_GAUGES: Final[Sequence[tuple[str, str, Callable[[ConsumerStatus], floa
 _WORKER_GAUGES: Final[Sequence[tuple[str, str, Callable[[WorkerStatus], float | None]]]] = (
     (
         "mnc_worker_backlog_messages",
-        "The unhandled messages of a worker with all its partitions, or of a plain consumer.",
+        "The unhandled messages of a worker (all partitions together), or of a NATS consumer.",
         known_backlog,
     ),
     (
@@ -63,7 +63,7 @@ _WORKER_GAUGES: Final[Sequence[tuple[str, str, Callable[[WorkerStatus], float | 
     ),
     (
         "mnc_worker_failing_changes",
-        "The changes that keep failing, as a worker's replicas report; absent if unknown.",
+        "The number of changes that keep failing in a worker; absent if unknown.",
         lambda worker: worker.get("failing_changes"),
     ),
     (
@@ -73,7 +73,7 @@ _WORKER_GAUGES: Final[Sequence[tuple[str, str, Callable[[WorkerStatus], float | 
     ),
     (
         "mnc_worker_given_up_changes",
-        "The given-up changes that a worker has reported since its consumers were created.",
+        "The number of changes that a worker has stopped retrying, and passed to on_give_up.",
         lambda worker: worker.get("given_up_changes"),
     ),
 )

@@ -53,7 +53,7 @@ def _programs(published):
     for language, source in zip(("python", "javascript", "go"), workers, strict=True):
         from_start = re.sub(r'(?i), "?from_?now"?: true', "", source)
         yield language, from_start, ["insert"] * 3
-    yield "python", code_blocks("consumers.md", "Read with a durable consumer")[0], _HANDLED
+    yield "python", code_blocks("nats-consumers.md", "Read with a durable consumer")[0], _HANDLED
     tutorial = (_ROOT / "docs" / "tutorial.md").read_text().replace('"shop"', '"cs"')
     mailer, indexer = re.findall(r"cat >\w+\.py <<'END'\n(.*?)END\n", tutorial, re.DOTALL)
     yield "python", mailer.replace('"customers"', '"users"'), ["insert"] * 3

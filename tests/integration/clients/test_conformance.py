@@ -39,6 +39,7 @@ from tests.support.jetstream import (
     publish_message,
     read_messages,
 )
+from tests.support.manual import page_text, section
 from tests.support.nats_cluster import NatsCluster
 from tests.support.nats_reader import request
 from tests.support.pulls import publish_exact_pull, recorded_pulls
@@ -1155,8 +1156,8 @@ def test_a_malformed_position_or_an_unknown_stream_name_is_an_error(unlinked, co
 
 
 def test_the_example_programs_in_the_manual_print_changes(unlinked, drivers, tmp_path):
-    """The programs in docs/clients.md are the first code that a new user copies."""
-    manual = (_ROOT / "docs" / "clients.md").read_text()
+    """The programs in docs/followers.md are the first code that a new user copies."""
+    manual = section("followers.md", "Run a follower")
     manual = manual.replace("nats://127.0.0.1:4222", unlinked.nats.url)
     unlinked.insert(["ann"])
     for language, tag, name in [
@@ -1185,7 +1186,7 @@ def test_the_javascript_client_installed_from_a_checkout_survives_a_later_npm_in
     project = copy_clients(tmp_path / "mnc").with_name("service")
     project.mkdir()
     (project / "package.json").write_text("{}")
-    blocks = (_ROOT / "docs" / "clients.md").read_text().split("```")
+    blocks = page_text("client-api.md").split("```")
     lines = next(it for it in blocks if "../mnc/clients/javascript" in it).splitlines()
     for line in (*(it for it in lines if it.startswith("npm")), "npm install", "npm ci"):
         run_tool(*line.split(), "--no-audit", "--prefer-offline", cwd=project)
@@ -1205,7 +1206,7 @@ def test_the_client_packages_share_one_version_and_include_types_and_readmes(cli
             *archive.getnames()
         }
     assert package["version"] == CLIENT_VERSION
-    manual = (_ROOT / "docs" / "clients.md").read_text()
+    manual = page_text("client-api.md")
     assert all(name in manual for name in CLIENT_PACKAGES.values())
     for language, name in CLIENT_PACKAGES.items():
         assert name in (_ROOT / "clients" / language / "README.md").read_text()

@@ -1,4 +1,4 @@
-"""The OpenSearch example, set up by the commands in docs/sinks.md, on a real server."""
+"""The OpenSearch example, set up by the commands in docs/search-index.md, on a real server."""
 
 import json
 import os
@@ -28,7 +28,7 @@ pytestmark = [*NIGHTLY]
 
 _ROOT = Path(__file__).parents[3]
 _EXAMPLE = _ROOT / "examples" / "opensearch"
-_INSTALL, _CREATE, _RUN, _SEARCH = code_blocks("sinks.md", "Sync an OpenSearch index")
+_INSTALL, _CREATE, _RUN, _SEARCH = code_blocks("search-index.md", "Sync an OpenSearch index")
 _TIMEOUT_S = 300  # several of the worker's longest backoffs
 
 _ADA = ObjectId()

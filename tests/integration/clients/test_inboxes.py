@@ -3,24 +3,23 @@
 import re
 import subprocess
 from contextlib import ExitStack
-from pathlib import Path
 
 from tests.conformance.harness import consume, manual_permissions
 from tests.conformance.services import TIMEOUT_S, install_program, worker_permissions
 from tests.conformance.streams import LinkedStream
 from tests.support.jetstream import ask_jetstream
-from tests.support.manual import code_blocks
+from tests.support.manual import code_blocks, section
 from tests.support.waiting import wait_until
 
 __all__ = ["consume"]
 
-_MANUAL = (Path(__file__).parents[3] / "docs" / "clients.md").read_text()
+_OPTIONS = section("permissions.md", "Set the inbox prefix")
 _PREFIX = "_INBOX_mailer"
 
 
 def _connect_as_mailer(language, source, url):
     """Add the user and the manual's option for the prefix to a program's call of `connect`."""
-    option = re.search(rf"(?im)^\| {language} \| `(.*{_PREFIX}.*)` \|$", _MANUAL)[1]
+    option = re.search(rf"(?im)^\| {language} \| `(.*{_PREFIX}.*)` \|$", _OPTIONS)[1]
     if language == "javascript":
         arguments = f'"{url}", user: "mailer", pass: "mailer", {option}'
     else:
@@ -32,9 +31,8 @@ def test_workers_and_followers_need_only_their_own_inbox(
     start_own_nats, deploy, drivers, consume, tmp_path
 ):
     """The document is large, so the clients also read the object store."""
-    subscribe = manual_permissions(_PREFIX)["subscribe"]
-    permissions = worker_permissions() | {"subscribe": subscribe}
-    stream = LinkedStream(start_own_nats, deploy, {"mailer": permissions})
+    users = {"mailer": worker_permissions(inbox=_PREFIX), "follower": manual_permissions(_PREFIX)}
+    stream = LinkedStream(start_own_nats, deploy, users)
     workers = code_blocks("workers.md", "Run a worker")
     sources = dict(zip(("python", "javascript", "go"), workers, strict=True))
 
@@ -58,6 +56,6 @@ def test_workers_and_followers_need_only_their_own_inbox(
         wait_for_each(
             lambda name: (tmp_path / name).read_text().startswith("insert 1"), "the change"
         )
-    consume(stream.nats, user="mailer", inbox=_PREFIX).run().expect("id", [1])
+    consume(stream.nats, user="follower", inbox=_PREFIX).run().expect("id", [1])
     assert "Violation" not in stream.nats.log_path.read_text()
-    consume(stream.nats, user="mailer").expect_error("permission_denied", naming=r"_INBOX\.")
+    consume(stream.nats, user="follower").expect_error("permission_denied", naming=r"_INBOX\.")

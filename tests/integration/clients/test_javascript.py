@@ -45,7 +45,7 @@ def project(client_packages, tmp_path_factory):
 
 
 def test_the_manuals_examples_and_typical_handlers_compile_in_strict_typescript(project):
-    for page in ("workers", "clients"):
+    for page in ("workers", "followers"):
         manual = (_ROOT / "docs" / f"{page}.md").read_text()
         (project / f"{page}.mts").write_text(manual.split("```js\n")[1].partition("```")[0])
     options = ("--strict", "--noEmit", "--skipLibCheck", "--module", "nodenext")

@@ -1,4 +1,4 @@
-"""The recipes of docs/mongoose.md work as written, on real servers and past a restart of NATS."""
+"""The recipes of docs/mongoose-recipes.md work on real servers, and past a restart of NATS."""
 
 import json
 import re
@@ -41,7 +41,7 @@ def project(client_packages, tmp_path_factory):
     folder = tmp_path_factory.mktemp("mongoose")
     shutil.copytree(Path(__file__).parent / "mongoose", folder, dirs_exist_ok=True)
     for name, heading in _HEADINGS.items():
-        (folder / f"{name}.ts").write_text(*code_blocks("mongoose.md", heading))
+        (folder / f"{name}.ts").write_text(*code_blocks("mongoose-recipes.md", heading))
     (folder / "package.json").write_text('{"type": "module"}')
     packages = (client_packages["javascript"], *_PACKAGES)
     run_tool("npm", "install", "--no-audit", "--prefer-offline", *packages, cwd=folder)

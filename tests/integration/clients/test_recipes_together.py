@@ -45,7 +45,7 @@ _WRITES_PER_ROUND = 25
 
 
 def _recipes(**names):
-    add_tenant, _, read_as_tenant = code_blocks("recipes.md", "Give a tenant access")
+    add_tenant, _, read_as_tenant = code_blocks("tenants.md", "Give a tenant access")
     recipes = ModuleType("recipes")
     exec(service_recipes("python") + add_tenant + read_as_tenant, vars(recipes))  # noqa: S102
     vars(recipes).update(names)
@@ -71,7 +71,9 @@ class _Shop:
 
     def __init__(self, deployment, random, *, has_tenants):
         self.deployment, self.random, self.has_tenants = deployment, random, has_tenants
-        self.orders = create_collection(deployment.db, "Send one mail when a field changes")
+        self.orders = create_collection(
+            deployment.db, "recipes.md", "Send one mail when a field changes"
+        )
         self.store = deployment.db  # only `orders` is watched
         self.tenants_store = deployment.client[f"{deployment.database}_acme"]
         self._source = deployment.db.watch(
@@ -282,7 +284,7 @@ class _Shop:
 def test_each_recipe_has_exactly_the_effects_of_mongodbs_changes(
     deploy, start_own_nats, project, *, has_tenants, seed, repeats
 ):
-    exports = code_blocks("recipes.md", "Separate tenants")[-1]
+    exports = code_blocks("tenants.md", "Separate tenants")[-1]
     settings = dict(re.findall(r'(\w+)="([^"]*)"', exports))
     if not has_tenants:
         del settings["NATS_SUBJECT"]

@@ -447,8 +447,7 @@ def test_the_example_workers_in_the_manual_and_the_readmes_handle_a_change(
         source = manual.partition(f"```{tag}\n")[2].partition("```")[0]
         assert source in (_ROOT / "clients" / language / "README.md").read_text()
         if language == "python":
-            excerpt = (_ROOT / "README.md").read_text().partition("```python\n")[2]
-            assert [it for it in excerpt.partition("```")[0].split("\n") if it not in source] == []
+            assert f"```python\n{source}```" in (_ROOT / "README.md").read_text()
         source = source.replace("nats://127.0.0.1:4222", unlinked.nats.url)
         command, output = install_program(drivers, language, "mailer", source), tmp_path / language
         with output.open("wb") as file, subprocess.Popen(command, stdout=file) as run:

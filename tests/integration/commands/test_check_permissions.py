@@ -2,14 +2,14 @@
 
 import json
 import re
-from pathlib import Path
 
 import pytest
 from tests.integration.checking import create_stream, run_check
 from tests.support.jetstream import ask_jetstream
+from tests.support.manual import all_connector_permissions
 from tests.support.servers import login, reload
 
-_MANUAL = (Path(__file__).parents[3] / "docs/settings.md").read_text()
+_BLOCKS = all_connector_permissions()
 _ADVISORY = "$JS.EVENT.ADVISORY.CONSUMER.CREATED.cs.*"
 
 _FEATURES = {
@@ -22,7 +22,7 @@ _FOR_SINKS = {"MONGO_WATCH_OPERATIONS": "insert,update,replace,delete,snapshotEn
 
 
 def _documented(action):
-    lists = re.findall(rf"^  {action}: \[\n(.+?)^  \]", _MANUAL, re.DOTALL | re.MULTILINE)
+    lists = re.findall(rf"^  {action}: \[\n(.+?)^  \]", _BLOCKS, re.DOTALL | re.MULTILINE)
     return set(re.findall('"(.+)"', "".join(lists).replace("<bucket>", "users")))
 
 

@@ -7,7 +7,6 @@ import tomllib
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
-from pathlib import Path
 
 import pytest
 from bson import json_util
@@ -15,6 +14,7 @@ from tests.support.deployment import TOKENS
 from tests.support.earlier_connector import EarlierConnector, of_collections, of_one_collection
 from tests.support.forked import run_mnc
 from tests.support.jetstream import ask_jetstream, read_messages
+from tests.support.manual import section
 from tests.support.oracle import compare, event_of
 from tests.support.servers import failing
 from tests.support.waiting import wait_until
@@ -180,10 +180,9 @@ def test_migrate_changes_nothing_if_mongodb_cannot_resume_from_the_old_positions
 
 
 def _guides_settings(heading):
-    section = (Path(__file__).parents[3] / "docs/migration.md").read_text().partition(heading)[2]
-    section = section.partition("\n### ")[0]
-    exports = re.findall("^export (.*)", section, re.MULTILINE)
-    in_file = tomllib.loads("".join(re.findall("```toml\n(.*?)```", section, re.DOTALL)))
+    text = section("migration.md", heading)
+    exports = re.findall("^export (.*)", text, re.MULTILINE)
+    in_file = tomllib.loads("".join(re.findall("```toml\n(.*?)```", text, re.DOTALL)))
     variables = dict(shlex.split(it)[0].split("=", 1) for it in exports)
     return variables | {name.upper(): value for name, value in in_file.items()}
 

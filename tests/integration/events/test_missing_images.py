@@ -109,7 +109,7 @@ def test_an_update_that_is_not_published_needs_no_post_image(deploy):
 
 def test_the_manuals_outbox_can_be_cleaned_up_beside_the_recipe_for_tenants(deploy, tmp_path):
     """The outbox inherits `required`, but has no images."""
-    exports = code_blocks("recipes.md", "Separate tenants")[-1]
+    exports = code_blocks("tenants.md", "Separate tenants")[-1]
     (guide,) = (it.read_text() for it in PAGES if it.name == "outbox.md")
     (subject,) = re.findall(r"`(nats_subject = .*?)`", guide)
     (section,) = re.findall(r"```toml\n(.*?)```", guide, re.DOTALL)
@@ -121,7 +121,7 @@ def test_the_manuals_outbox_can_be_cleaned_up_beside_the_recipe_for_tenants(depl
         MNC_CONFIG=str(config),
         **dict(re.findall(r'export (\w+)="(.*)"', exports)),
     )
-    orders = create_collection(deployment.db, "Separate tenants")
+    orders = create_collection(deployment.db, "tenants.md", "Separate tenants")
     outbox = deployment.db.create_collection("outbox")
     assert deployment.run("check").returncode == 0
     deployment.start_ready()

@@ -1,17 +1,21 @@
 """A NATS user who has the permissions in the manual, and no others, can use mnc."""
 
+import asyncio
 import json
 import re
-from pathlib import Path
 
+import nats
 import pytest
+from mnc_client import work
+from tests.support.asyncio_loop import run_asyncio
 from tests.support.cluster import SIZE, Cluster
 from tests.support.jetstream import ask_jetstream, bucket_keys
+from tests.support.manual import all_connector_permissions, permissions_block
 from tests.support.nats_reader import request
 from tests.support.servers import reload
 from tests.support.waiting import wait_until
 
-_MANUAL = (Path(__file__).parents[3] / "docs/settings.md").read_text()
+_BLOCKS = all_connector_permissions()
 
 _INBOX_PREFIX = "_INBOX_mnc.of-shop"
 
@@ -35,7 +39,7 @@ def _permit(server, deployment, *uses, bucket=""):
     """Grant the user mnc only the permissions that the manual lists for these uses."""
     permitted = {}
     for verb in ("publish", "subscribe"):
-        lists = re.findall(rf"^  {verb}: \[\n(.+?)^  \]", _MANUAL, re.DOTALL | re.MULTILINE)
+        lists = re.findall(rf"^  {verb}: \[\n(.+?)^  \]", _BLOCKS, re.DOTALL | re.MULTILINE)
         by_use = dict(re.findall(r"# (.+)\n([^#]+)", "".join(lists)))
         subjects = [it for use in uses for it in re.findall('"(.+)"', by_use.get(use, ""))]
         permitted[verb] = (
@@ -75,11 +79,36 @@ def _assert_nothing_was_denied(server, *, but=()):
     assert [line for line in denials if not any(subject in line for subject in but)] == []
 
 
-def test_the_permissions_block_in_the_manual_works_unedited(server, deploy, tmp_path):
-    """The block is sufficient for the CLI commands and for a cluster with the default names."""
-    block = _MANUAL.partition("\n## Permissions in NATS\n")[2].split("```")[1].removeprefix("text")
-    unpermitted = _CONFIG.format(publish="", subscribe="")
-    reload(server, unpermitted.replace(", permissions: {publish: [], subscribe: []}", block))
+def _with_the_manuals_users():
+    """Return a configuration in which mnc has the connector's block, and ada an operator's."""
+    unpermitted = "{user: mnc, password: mnc, permissions: {publish: [], subscribe: []}}"
+    users = f"""
+        {{user: mnc, password: mnc, {permissions_block("the connector")}}}
+        {{user: ada, password: ada, {permissions_block("an operator")}}}
+    """
+    return _CONFIG.format(publish="", subscribe="").replace(unpermitted, users)
+
+
+async def _handle_one_change(url):
+    """Leave behind the stopped worker `mailer`."""
+    stop = asyncio.Event()
+
+    async def handle(_):
+        stop.set()
+
+    async with await nats.connect(url) as client:
+        await work(client.jetstream(), "cs", "users", "mailer", handle, stop=stop)
+
+
+def _assert_commands_succeed(deployment, *commands):
+    for command in commands:
+        done = deployment.run(*command.split())
+        assert done.returncode == 0, (command, done.stdout, done.stderr)
+
+
+def test_the_blocks_for_the_connector_and_an_operator_work_unedited(server, deploy, tmp_path):
+    """They are sufficient for the CLI commands and for a cluster with the default names."""
+    reload(server, _with_the_manuals_users())
     deployment = deploy(
         nats_server=server,
         make_stream=False,
@@ -94,15 +123,34 @@ def test_the_permissions_block_in_the_manual_works_unedited(server, deploy, tmp_
     for instance in instances:
         instance.wait_ready()
     deployment.db["users"].insert_one({"large": "x" * 200_000})
-    for command in (
+    _assert_commands_succeed(
+        deployment,
         "snapshot users --wait",
         "check",
         "tail --from start --until-now --json",
         f"verify users --state-dir {tmp_path / 'verify'}",
         "dead-letters discard --all",
-    ):
-        done = deployment.run(*command.split())
-        assert done.returncode == 0, (command, done.stdout, done.stderr)
+    )
+    _assert_nothing_was_denied(server)
+
+    run_asyncio(_handle_one_change(server.url))
+    deployment.settings |= {
+        "NATS_USER": "ada",
+        "NATS_PASSWORD": "ada",
+        "NATS_INBOX_PREFIX": "_INBOX_operator",
+    }
+    _assert_commands_succeed(
+        deployment,
+        "tail --from start --until-now --json",
+        f"verify users --state-dir {tmp_path / 'verify-as-operator'}",
+        "dead-letters",
+        "dead-letters discard --all",
+        "workers",
+        "workers show mailer",
+        "workers restart mailer --from now --yes",
+        "wait mailer",
+        "workers remove mailer --yes",
+    )
     _assert_nothing_was_denied(server)
     deployment.settings["NATS_STREAM_NAME"] = "other"
     assert "NATS denies publishing to" in deployment.run("dead-letters").stderr

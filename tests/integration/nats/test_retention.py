@@ -19,6 +19,7 @@ from tests.support.jetstream import (
     publish_message,
     read_messages,
 )
+from tests.support.manual import code_blocks
 from tests.support.nats_cluster import NatsCluster
 from tests.support.servers import DENYING, OLD_SERVERS, login
 from tests.support.soak import variants
@@ -432,8 +433,7 @@ def test_the_documented_erasure_commands_remove_one_document_from_nats(deploy, s
     publish_message(server.url, of_former_owner, secret.encode())
 
     root = Path(__file__).parents[3]
-    section = (root / "docs" / "retention.md").read_text().partition("## Erase a document")[2]
-    erase, check = re.findall(r"```sh\n(.*?)```", section, re.DOTALL)[:2]
+    erase, _, check = code_blocks("erase-data.md", "Erase a document's history")
     environ = {**deployment.settings, "PATH": str(Path(sys.executable).parent)}
 
     def run(commands):

@@ -1,4 +1,4 @@
-"""Moving the checkpoints by the procedure in docs/moving.md, and leaving them behind."""
+"""Moving the checkpoints as in docs/move-streams-and-checkpoints.md, and leaving them behind."""
 
 import json
 import re
@@ -19,7 +19,7 @@ def _events(deployment):
 
 def _rename_checkpoints(deployment, target):
     """Run the manual's command, with this deployment's names."""
-    manual = (Path(__file__).parents[3] / "docs/moving.md").read_text()
+    manual = (Path(__file__).parents[3] / "docs/move-streams-and-checkpoints.md").read_text()
     (printed,) = re.findall(r"^db\.adminCommand\((.*renameCollection.*)\)$", manual, re.MULTILINE)
     command = json.loads(re.sub(r"(\w+):", r'"\1":', printed))
     names = {"shop.cs_resume_tokens": f"{deployment.database}.{TOKENS}", "shop.checkpoints": target}

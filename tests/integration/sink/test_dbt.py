@@ -172,7 +172,7 @@ def test_the_function_behind_the_view_of_progress_reads_no_other_table(shop):
 
 def _tenants(shop, columns, path=""):
     """Return the query that the manual's macro writes for the collection `orders`."""
-    macro, _ = code_blocks("postgres-reference.md", "Merge the tenants' views")
+    macro, _ = code_blocks("tenants.md", "Merge the tenants' views")
     query = re.search("(?s){% set query %}(.*){% endset %}", macro)[1]
     arguments = {"tojson(columns)": json.dumps(columns), "collection": "orders", "path": path}
     for name, value in arguments.items():

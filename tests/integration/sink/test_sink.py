@@ -17,7 +17,7 @@ from tests.support.checklist import CHECKLIST
 from tests.support.consumers import copy_clients, run_tool
 from tests.support.guarded import DATABASE, guarded_mongod
 from tests.support.jetstream import ask_jetstream
-from tests.support.manual import code_blocks
+from tests.support.manual import code_blocks, permissions_block
 from tests.support.postgres import TENANT, running_postgres
 from tests.support.released import LAST_RELEASE, released_version
 from tests.support.sinks import OPERATIONS, TIMEOUT_S, wait_until_equal
@@ -261,8 +261,9 @@ def test_configuration_mistakes_make_the_sink_exit_with_an_explanation(make_worl
 
 
 def _users_of_nats():
-    of_mnc = code_blocks("settings.md", "Permissions in NATS")[0].replace("<bucket>", "users")
-    of_sink = code_blocks("clients.md", "Permissions")[0].replace("_INBOX_mailer", "_INBOX_sink")
+    of_mnc = permissions_block("the connector")
+    of_sink = permissions_block("a follower or the Postgres sink")
+    of_sink = of_sink.replace("_INBOX_mailer", "_INBOX_sink")
     return f"""no_auth_user: operator
     authorization {{ users: [
         {{user: operator, password: operator}}

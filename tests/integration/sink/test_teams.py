@@ -2,7 +2,6 @@
 
 import asyncio
 import re
-from pathlib import Path
 from types import ModuleType
 
 import nats
@@ -11,16 +10,16 @@ from mnc_client import WorkerState
 from tests.support.asyncio_loop import run_asyncio
 from tests.support.forked import run_mnc
 from tests.support.jetstream import ask_jetstream, last_of_subject
-from tests.support.manual import service_recipes
+from tests.support.manual import section, service_recipes
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.short_timers("requests", "watches")
 
-_DOCS = Path(__file__).parents[3] / "docs"
+_GUIDE = section("several-connectors.md", "Several teams on one collection")
 
 
 def _variables(name):
-    block = re.search(rf"# {name}.env\n(.*?)```", (_DOCS / "teams.md").read_text(), re.DOTALL)[1]
+    block = re.search(rf"# {name}.env\n(.*?)```", _GUIDE, re.DOTALL)[1]
     return dict(it.split("=") for it in block.split())
 
 

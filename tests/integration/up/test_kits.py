@@ -20,7 +20,7 @@ from tests.conformance.harness import client_packages
 from tests.support.consumers import require_current_node, run_tool
 from tests.support.forked import run_mnc
 from tests.support.jetstream import ask_jetstream, read_messages
-from tests.support.manual import PAGES, code_blocks
+from tests.support.manual import code_blocks, page_text
 from tests.support.missing import require_program
 from tests.support.soak import variants
 from tests.support.waiting import wait_until
@@ -209,10 +209,10 @@ def test_the_manuals_pytest_examples_pass_with_the_built_wheel(project, client_p
 
 
 def test_the_manuals_first_worker_runs_on_a_laptop_and_passes_its_test(project):
-    """docs/production.md is the page that a newcomer copies from top to bottom."""
+    """docs/first-worker.md is the page that a newcomer copies from top to bottom."""
     options = ("--quiet", "--no-deps", "--target", "installed")
     run_tool(sys.executable, "-m", "pip", "install", *options, "pytest-asyncio>=1,<2", cwd=project)
-    page = next(it for it in PAGES if it.name == "production.md").read_text()
+    page = page_text("first-worker.md")
     for name, text in re.findall(r"```\w+\n# (\S+)\n(.*?)```", page, re.DOTALL):
         (project / name).write_text(text)
     environ = {it: os.environ[it] for it in ("PATH", "TMPDIR")}

@@ -1,7 +1,7 @@
 """The connector that sequences are played on: its servers, its process, and its commands.
 
 The sequences use mnc's interfaces through this module. The settings are those that a sink needs;
-see docs/sinks.md.
+see docs/search-index.md.
 """
 
 import math

@@ -48,7 +48,7 @@ def messages_of(stream, collection):
 
 
 def copy_of(messages):
-    """Apply messages as a sink does (docs/sinks.md); return when each document was written."""
+    """Apply messages as a sink does (docs/followers.md); return when each document was written."""
     copy, begun = {}, 0
     for it in messages:
         if it.operation in _GONE:

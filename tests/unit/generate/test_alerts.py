@@ -69,7 +69,7 @@ def test_an_alert_uses_existing_metrics(alert):
 
 @_each
 def test_an_alert_has_a_runbook(alert):
-    """The runbook is a section of docs/operations.md with the alert's name and severity."""
+    """The runbook is a section of docs/runbooks.md with the alert's name and severity."""
     assert alert.summary
     assert alert.description.endswith(".")
     assert _section(alert.name).strip().startswith(f"*{alert.severity.capitalize()}.*")
@@ -82,7 +82,7 @@ def test_runbooks_and_alerts_correspond_one_to_one():
     assert len(set(names)) == len(names)
     (group,) = groups()
     for rule in yaml.safe_load(yaml.safe_dump(group["rules"])):
-        assert rule["annotations"]["runbook_url"] == f"docs/operations.md#{rule['alert'].lower()}"
+        assert rule["annotations"]["runbook_url"] == f"docs/runbooks.md#{rule['alert'].lower()}"
 
 
 @_each
@@ -345,7 +345,7 @@ def test_a_worker_that_does_not_keep_up_fires_under_each_of_its_codes(tmp_path):
 
 def test_the_manuals_rule_fires_if_a_query_passes_nothing_for_a_day(tmp_path):
     """Deletes pass even a misspelt query, and a counter only appears with its first event."""
-    (rules,) = code_blocks("observability.md", "Alert on a query that passes nothing")
+    (rules,) = code_blocks("monitoring.md", "Alert on a query that passes nothing")
     orders = 'namespace="mnc", service="%s", database="shop", collection="orders"'
 
     def connector(service, capturing="1x600", **published):

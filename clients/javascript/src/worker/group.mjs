@@ -621,7 +621,7 @@ export class Group {
     if (field && this.#options.selection.isSingle) {
       warn(
         `only one replica of the worker ${this.name} works at a time, because it doesn't use the ` +
-          "present partitions: see docs/outbox.md#add-or-change-partitions",
+          "present partitions: see docs/partitions.md#when-a-worker-ignores-partitions",
       );
     } else if (this.#options.changesAtOnce === 1) {
       warn(
@@ -638,7 +638,7 @@ export class Group {
     this.#hasWarnedOfKey = true;
     warn(
       `the worker ${this.name} handles one message at a time, because NATS_SUBJECT no longer has ` +
-        `its order key ${field}: see docs/worker-reference.md#when-the-key-leaves-the-subject`,
+        `its order key ${field}: see docs/partitions.md#when-the-key-leaves-the-subject`,
     );
   }
 

@@ -58,7 +58,7 @@ export class Ordering {
       warn(
         `the messages of ${collection} no longer have the order key ${earlier}, so with a ` +
           `concurrency, the worker ${this.#options.name} can't keep their order: see ` +
-          "docs/worker-reference.md#when-the-key-leaves-the-subject",
+          "docs/partitions.md#when-the-key-leaves-the-subject",
       );
     }
     return !!earlier && earlier !== field;

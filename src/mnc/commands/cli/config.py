@@ -39,12 +39,13 @@ def config(*, as_json: bool, schema: bool, events: str | None) -> None:
     On a terminal, the output is a table. Piped, each setting is a line of tab-separated fields: the
     name, the value, the source (environment, secret file, TOML file, NATS context or default), and
     the file, if any. URIs are shown without credentials and options, and other secrets as ***.
-    Likely mistakes, and hidden paths that have two readings, are reported on standard error.
+
+    Warnings about likely mistakes go to standard error. So does a note if a path that you exclude
+    or mask matches several fields. For example, in the collection `users`, the path `users.ssn`
+    also hides `ssn`.
 
     Editors can use the schema from --schema to validate and complete the TOML file. Consumers can
     generate types from the schema that --events prints.
-
-    The exit code is 2 if a setting is wrong.
     """
     if schema:
         print_json(json.dumps(toml_schema(), indent=2))

@@ -27,7 +27,8 @@ from mnc.support.json_text import to_json
 @click.option(
     "--discovery",
     is_flag=True,
-    help="Dismiss the losses of globs, which name a database or the whole deployment.",
+    help="Dismiss the losses from the search for new collections that match a glob. These losses "
+    "name no collection.",
 )
 @click.option(
     "--fields",
@@ -53,10 +54,12 @@ def dismiss(
     have been repeated. Dismissing it publishes nothing: to bring consumers up to date, run
     `mnc snapshot` instead.
 
-    With --fields, accept the fields that `filter_ineffective` reports as absent, vanished or of
-    another type. A glob accepts the fields that are reported for any of its collections for all of
-    them. Such a field is never reported again for that collection and setting, even after a real
-    rename. Other problems can't be dismissed, and end with their cause.
+    If a setting names a field that your documents lack, or that has another type than expected, mnc
+    reports `filter_ineffective`. Use --fields to dismiss a false alarm. That field is never
+    reported again for the same collection and setting, even after a real rename. If you pass a
+    glob, each reported field is dismissed for all matching collections.
+
+    Other problems can't be dismissed. They end when you fix their cause.
     """
     if fields:
         if worker or discovery or everything == bool(collections):

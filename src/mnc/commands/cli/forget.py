@@ -44,14 +44,13 @@ def forget(
 ) -> None:
     """Discard the position of collections, so that they start over like new ones.
 
-    Changes that are not published yet are skipped, and a pause, a snapshot or a rewind ends. The
+    Skips the changes that are not published yet, and ends any pause, snapshot or rewind. The
     published events stay in the stream. The command lists what will be lost, and asks for
-    confirmation. The gap is reported as a loss until `mnc snapshot` or `mnc dismiss`.
+    confirmation. mnc reports the gap as a loss until you run `mnc snapshot` or `mnc dismiss`.
 
     A glob in quotes, such as 'tenant_*.orders', selects the matching watched collections.
 
-    A running connector carries this out within seconds. A collection that isn't watched at the
-    moment starts over when a connector next watches it.
+    A collection that isn't watched at the moment starts over when a connector next watches it.
     """
     settings = command_settings()
     namespaces = list(

@@ -51,11 +51,15 @@ def migrate(
 ) -> int:
     """Take over from an earlier connector, without losing or duplicating events.
 
-    Stop the earlier connector first. Without --apply, this is a dry run. For each collection in
-    MONGO_WATCH_COLLECTIONS, prints tab-separated fields: the decision (take over, keep or refuse),
-    the collection, the reason and the remedy. With --apply, it then stores the positions, unless
-    any collection is refused. Warnings on standard error name the settings that keep the earlier
-    connector's events.
+    The earlier connector is one of the two Go projects named mongodb-nats-connector. Stop it first.
+
+    For each collection in MONGO_WATCH_COLLECTIONS, prints tab-separated fields: the decision, the
+    collection, the reason and the remedy. The decision is `take over`, `refuse`, or `keep` if mnc
+    already has a position and keeps it. With --apply, the command then stores the positions, unless
+    any collection is refused.
+
+    If mnc's events would differ from the earlier connector's, a warning names the setting to
+    change.
 
     The exit code is 2 if a collection is refused or a setting is wrong.
     """

@@ -51,10 +51,12 @@ def serve() -> None:
     The first signal starts a graceful shutdown, which drains pending events for at most
     SHUTDOWN_TIMEOUT_S seconds. A second signal exits immediately. No event is lost either way.
 
-    A change of MONGO_WATCH_COLLECTIONS in the file MNC_CONFIG takes effect within seconds, or
-    immediately on SIGHUP. Without that file, or on a terminal, SIGHUP starts a shutdown. Other
-    changes need a restart, except that the URIs, passwords, tokens and seeds for MongoDB and NATS
-    are reread when a connection or a login fails.
+    If you edit MONGO_WATCH_COLLECTIONS in the TOML file that MNC_CONFIG names, the edit takes
+    effect within seconds. Credentials in files are read again when a connection or a login fails.
+    All other settings need a restart.
+
+    SIGHUP reloads the TOML file immediately. If there is no such file, or the command runs on a
+    terminal, SIGHUP starts a shutdown instead.
     """
     configure_allocator()
     switch_threads_often()

@@ -61,16 +61,18 @@ def verify(
     Replays the stream as a consumer would, and compares the result with each collection. Writes can
     continue meanwhile. Name collections as in MONGO_WATCH_COLLECTIONS; the default is all of them.
 
-    Documents whose events may have expired can't be compared, and are only counted. If events have
-    expired and the collection has a key-value bucket, the bucket is compared instead.
+    If events have expired, the stream may lack documents for that reason alone. The command then
+    compares MongoDB with the collection's key-value bucket instead. Without a bucket, it only
+    counts the documents whose events may have expired.
 
     Prints a line for each document that is missing, extra or changed in the stream, and a summary
     for each collection. The tab-separated fields are the collection, the result, the document's id
     or the number of documents, and an explanation. Lines marked "hint" suggest causes and fixes.
     Only the first ten documents of each result are printed, except with --json.
 
-    The exit code is 0 if all are equal, 1 if one differs or the command failed, 2 if a setting or
-    an argument is wrong, and 3 if nothing differs, but something can't be compared.
+    The exit code is 0 if all documents are equal, and 1 if a document differs or the command
+    failed. It is 2 if a setting or an argument is wrong, and 3 if nothing differs, but something
+    can't be compared.
     """
     configure_allocator()
     settings = command_settings(load_safe_settings)

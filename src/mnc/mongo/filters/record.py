@@ -136,7 +136,7 @@ def _remedy(setting: str, basis: Basis, collection: str) -> str:
     if setting in HIDING:
         return (
             "if the field was renamed, its values may be published under the new name: hide that "
-            "name too, and erase the messages as in docs/retention.md#erase-a-documents-history; "
+            "name too, and erase the messages as in docs/erase-data.md#erase-a-leak; "
             f"otherwise {dismiss}"
         )
     return (

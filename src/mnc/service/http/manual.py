@@ -28,7 +28,7 @@ _HEAD: Final = (
 
 
 async def show_page(request: Request) -> Response:
-    """Return the page in the path parameter `page`, such as `problems.md`, as HTML, or an image."""
+    """Return the page in the path parameter `page`, such as `runbooks.md`, as HTML, or an image."""
     if (path := _files().get(request.path_params["page"])) is None:
         raise HTTPException(404)
     if path.suffix == ".png":
@@ -40,7 +40,8 @@ async def show_page(request: Request) -> Response:
 def _files() -> dict[str, Path]:
     # hatch_build.py copies these files into wheels.
     folder = _PACKAGE.parents[1] / "docs" if _PACKAGE.parent.name == "src" else _PACKAGE / "docs"
-    return {it.name: it for pattern in ("*.md", "*.png") for it in folder.glob(pattern)}
+    files = {it.name: it for pattern in ("*.md", "*.png") for it in folder.glob(pattern)}
+    return files | {"problems.md": folder / "runbooks.md"}  # HTTP paths are a stable interface
 
 
 @cache
@@ -48,7 +49,8 @@ def _render(path: Path) -> str:
     from markdown_it import MarkdownIt  # noqa: PLC0415 - most processes never need it
 
     markdown = MarkdownIt().enable("table")
-    tokens = markdown.parse(path.read_text(encoding="utf-8"))
+    parsed = markdown.parse(path.read_text(encoding="utf-8"))
+    tokens = [it for it in parsed if it.info != "mermaid"]  # we ship no script that draws diagrams
     for token, text in pairwise(tokens):
         token.attrs.pop("style", None)  # the content security policy forbids it
         if token.type == "heading_open":

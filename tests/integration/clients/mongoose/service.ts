@@ -1,4 +1,4 @@
-// A web service around one recipe of docs/mongoose.md: `node service.ts RECIPE MONGO_URI NATS_URL`.
+// A web service around one recipe of docs/mongoose-recipes.md: `node service.ts RECIPE MONGO_URI NATS_URL`.
 import { createServer } from "node:http";
 import type { AddressInfo } from "node:net";
 import { connect } from "@nats-io/transport-node";

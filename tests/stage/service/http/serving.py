@@ -66,7 +66,7 @@ def collection(name, state="capturing", **other):
 def stuck(name, error, state="is stopped", **other):
     """Return the status of a collection that doesn't advance because of an error."""
     trouble = {"level": "error", "state": state, "problem": error.message, "remedy": error.remedy}
-    trouble |= {"code": "event_blocked", "severity": "critical", "runbook": "docs/problems.md"}
+    trouble |= {"code": "event_blocked", "severity": "critical", "runbook": "docs/runbooks.md"}
     reason = f"{name} {state}: {error}"
     name_of_state = "stopped" if state == "is stopped" else "restarting"
     return collection(name, name_of_state, **{"reason": reason, "troubles": [trouble], **other})
