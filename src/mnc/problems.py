@@ -105,8 +105,9 @@ class Kind(Enum):
     )
     SNAPSHOT_BLOCKED = _Definition(
         "critical",
-        "MongoDB rejects the queries of a snapshot or doesn't answer them, or the collection is "
-        "replaced again and again; in the last case, the instance stays ready",
+        "MongoDB rejects the queries of a snapshot or doesn't answer them, a document's `_id` "
+        "exceeds 46 KiB, or the collection is replaced again and again; in the last case, the "
+        "instance stays ready",
         "check that MongoDB is up and not overloaded, or run `mnc snapshot --cancel`",
         "a-snapshot-is-blocked",
         Readiness.UNREADY,
@@ -301,11 +302,10 @@ class Kind(Enum):
     CONSUMER_LOST_EVENTS = _Definition(
         "critical",
         "events were removed before a durable consumer acknowledged them",
-        "start or fix the consumer's service; then repair the loss with `mnc rewind` to the start "
-        "of the period, or with `mnc snapshot` if deletes don't matter (both also reach the "
-        "collections' other consumers); after a lost stream, the first snapshot doesn't end this "
-        "loss; to accept the loss, run `mnc dismiss`; to delete an abandoned consumer, run `mnc "
-        "workers remove`",
+        "start or fix the consumer's service, and then run `mnc rewind` to the start of the "
+        "period, or `mnc snapshot` if the current documents are enough (both reach all consumers); "
+        "to accept the loss, run `mnc dismiss`; to delete an abandoned consumer, run `mnc workers "
+        "remove`",
         "consumers-that-fall-behind",
         repair=Repair.SNAPSHOT | Repair.REWIND,
     )

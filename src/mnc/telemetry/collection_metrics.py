@@ -33,8 +33,8 @@ class CollectionMetrics:
         )
         self.incomplete = lane_counter(
             "mnc_events_incomplete",
-            "Events that lack the document that the label `field` names, such as fullDocument. If "
-            "`field` is empty, events that JSON can't represent exactly. `reason` says why.",
+            "Incomplete events, by `reason`. The label `field` names the missing document, such as "
+            "fullDocument. An empty `field` means that JSON can't represent the event exactly.",
             "field",
             "reason",
         )
