@@ -47,7 +47,7 @@ def start(engine):
         connector = deployment.start(command=engine.running(*options, IMAGE), **settings)
         # On a busy machine, all containers together get the CPU share of one server. So three that
         # start at once each take three times as long.
-        connector.wait_for_log("service.started")
+        connector.wait_for_log("service.started", timeout_s=120)
         return connector
 
     yield start

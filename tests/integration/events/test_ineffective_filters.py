@@ -14,7 +14,12 @@ def test_commands_report_a_pipeline_that_matches_no_document(deploy):
     `mnc check`, `mnc preview` and `mnc verify` each point out that the pipeline filters them out.
     """
     pipeline = json.dumps([{"$match": {"fullDocument.status": "paid"}}])
-    deployment = deploy(collections=["users"], MONGO_PIPELINE=pipeline, MONGO_SNAPSHOT="initial")
+    deployment = deploy(
+        collections=["users"],
+        MONGO_PIPELINE=pipeline,
+        MONGO_SNAPSHOT="initial",
+        MONGO_WATCH_OPERATIONS="insert",  # with deletes, any $match on a field is reported
+    )
     deployment.db.users.insert_many({"_id": it, "status": "Paid"} for it in range(20))
     deployment.start_ready()
     assert "filters out every sampled document of users" in deployment.run("check").stdout
