@@ -65,13 +65,14 @@ def _write_lines(path, values, *, exact=True):
 
 
 def _oplog_entries(mongo):
-    """Return the oplog's first entry, the application's writes, and the creation of collections."""
+    """Return the oplog's first entry, the application's writes, and its commands."""
     first, *others = mongo.local["oplog.rs"].find()
     names = {f"{DATABASE}.{name}" for name in COLLECTIONS}
+    commands = {"create", "renameCollection"}
     kept = [
         {name: value for name, value in it.items() if name not in _SESSION_FIELDS}
         for it in others
-        if it["ns"] in names or (it["ns"] == f"{DATABASE}.$cmd" and "create" in it["o"])
+        if it["ns"] in names or (it["ns"] == f"{DATABASE}.$cmd" and commands & it["o"].keys())
     ]
     return [first, *kept]
 

@@ -84,8 +84,11 @@ class Installation(ExitStack):
             self.instances.append(instance)
 
     def wait_for_lanes(self):
+        names = {f"{DATABASE}.{name}" for name in COLLECTIONS}
+
         def have_started():
-            states = [lane["state"] for it in self.instances for lane in it.collections()]
+            lanes = [lane for it in self.instances for lane in it.collections()]
+            states = [lane["state"] for lane in lanes if lane["collection"] in names]
             started = [it for it in states if it in {"capturing", "copying", "paused"}]
             return len(started) == len(states) == len(COLLECTIONS)
 

@@ -55,7 +55,10 @@ mongo_full_document_before_change = "required"
 """
 
 _MOVIES = 12
-_FEATURES = (*_OF_BUCKET, "partitions", "follower", "workers", "views", "tenants", "wait")
+_FEATURES = (
+    *_OF_BUCKET,
+    *("partitions", "follower", "workers", "views", "tenants", "wait", "reported-rename"),
+)
 
 
 class _Scenario:
@@ -112,6 +115,8 @@ class _Scenario:
         if "tenants" in self._features:
             db.reviews.update_one({"_id": 5}, {"$set": {"org": "acme"}})
             installation.wait_for_event("reviews", "update", 5)
+        if "reported-rename" in self._features:
+            self._rename_an_archive()
         if "wait" in self._features:
             installation.mnc("wait", "--stream-only", version=version)
         wait_until(self._has_current_checkpoint, timeout_s=TIMEOUT_S, what="the checkpoint")
@@ -136,6 +141,21 @@ class _Scenario:
         orders = _ORDERS % partitions if "partitions" in self._features else ""
         reviews = _REVIEWS if "tenants" in self._features else ""
         (self._installation.folder / "mnc.toml").write_text(general + users + orders + reviews)
+
+    def _rename_an_archive(self):
+        checkpoints = self._installation.db[CHECKPOINTS]
+        archive = self._installation.db.create_collection("archive_1")
+        wait_until(
+            lambda: checkpoints.find_one({"_id.collection": "archive_1"}),
+            timeout_s=TIMEOUT_S,
+            what="the archive's checkpoint",
+        )
+        archive.rename("archive_2")
+        wait_until(
+            lambda: "renamedFrom" in str(checkpoints.find_one({"_id.kind": "losses"})),
+            timeout_s=TIMEOUT_S,
+            what="the report of the rename",
+        )
 
     def _insert(self, collection, *ids, **fields):
         for key in ids:

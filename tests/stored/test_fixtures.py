@@ -14,6 +14,7 @@ The fixtures of development builds have the older forms that still need a reader
 | `typed-versions` | typed rows with their table of versions |
 | `remembered-workers` | the record of a stream's workers; see `test_workers.py` |
 | `worker-backlogs` | that record with MongoDB's address and the workers' progress |
+| `reported-rename` | the record of losses, with a rename onto a new name |
 | `tenant-moves` | a change of tenant as three messages, and what `mnc wait` and a glob store |
 
 The markers of 0.1.0 to 0.4.0 have no `partitionHistory`.
@@ -86,7 +87,7 @@ def test_an_installation_continues_from_what_an_earlier_version_stored(name, tmp
             _check_workers(installation, changes)
         if (fixture / "postgres.sql").exists():
             _check_sink(installation, fixture, postgres, is_refilled=is_refilled)
-        _check_instances(installation, group)
+        _check_instances(installation, group, has_rename=_has_rename(fixture))
 
 
 def _committed_changes(fixture):
@@ -97,6 +98,10 @@ def _committed_changes(fixture):
             key = entry.get("o2", entry["o"])["_id"]
             changes[entry["ns"].removeprefix(f"{DATABASE}.")].append((operation, key))
     return {name: [*earlier, _LAST] for name, earlier in changes.items()}
+
+
+def _has_rename(fixture):
+    return any("renameCollection" in entry["o"] for entry in read_oplog(fixture))
 
 
 def _stored_events(installation):
@@ -209,12 +214,16 @@ def _check_views(query):
     ]
 
 
-def _check_instances(installation, group):
+def _check_instances(installation, group, *, has_rename):
     """Check that the instances are the members that they were, and report no new problem."""
     statuses = [it.get("/status").json() for it in installation.instances]
     assert {it["cluster"]["group"] for it in statuses} == {group["group"]}
     assert {it["cluster"]["node"] for it in statuses} == set(group["voters"])
+    expected = {*_EXPECTED}
+    if has_rename:
+        assert "was renamed from shop.archive_1" in str(statuses)
+        expected.add("changes_uncertain")
     for instance, status in zip(installation.instances, statuses, strict=True):
         assert status["ready"]
         assert instance.log("lane.failed") == []
-        assert {it["code"] for it in status["troubles"]} <= _EXPECTED
+        assert {it["code"] for it in status["troubles"]} <= expected
