@@ -7,6 +7,7 @@ import re
 import signal
 import subprocess
 import sys
+from contextlib import suppress
 from pathlib import Path
 from xml.etree import ElementTree as ET
 
@@ -73,6 +74,11 @@ async def test_an_abandoned_wait_holds_up_no_later_test(mnc):
 async def test_fails_without_await(mnc):
     def helper():
         mnc.wait()
+    helper()
+
+async def test_fails_without_awaiting_its_helper(mnc):
+    async def helper():
+        await mnc.wait()
     helper()
 
 async def test_fails_with_a_forgotten_task(mnc):
@@ -181,7 +187,7 @@ def test_the_manuals_pytest_examples_pass_with_the_built_wheel(project, client_p
     packages = ("pytest-asyncio>=1,<2", "time-machine>=3,<4", client_packages["python"])
     options = ("--quiet", "--no-deps", "--target", "installed")
     run_tool(sys.executable, "-m", "pip", "install", *options, *packages, cwd=project)
-    conftest, test = code_blocks("testing.md", "pytest")
+    configuration, conftest, test = code_blocks("testing.md", "pytest")
     (seeds,) = code_blocks("testing.md", "Migrations and seeds")
     (application,) = code_blocks("testing.md", "An application that keeps running")
     fake_date = code_blocks("testing.md", "Fake timers")[-1]
@@ -191,7 +197,7 @@ def test_the_manuals_pytest_examples_pass_with_the_built_wheel(project, client_p
         "test_mail.py": test + _MORE_PYTHON_TESTS + fake_date,
         "test_seeds.py": seeds + "test_again = test_the_shop_has_its_template",
         "service.py": _PYTHON_SERVICE,
-        "pytest.ini": "[pytest]\nasyncio_mode = auto\naddopts = -p no:trio -p no:anyio\n",
+        "pyproject.toml": configuration + 'addopts = "-p no:trio -p no:anyio"',
     }
     _write(project, files)
     run = (
@@ -204,6 +210,7 @@ def test_the_manuals_pytest_examples_pass_with_the_built_wheel(project, client_p
     failures = {case.get("name"): it.get("message") for case in cases for it in case}
     assert "KeyError('status')" in failures.pop("test_fails_in_its_handler")
     assert "`mnc.wait()` at " in failures.pop("test_fails_without_await")
+    assert "Unraisable" in failures.pop("test_fails_without_awaiting_its_helper")
     assert "never awaited" in failures.pop("test_fails_with_a_forgotten_task")
     assert failures == {}
 
@@ -353,24 +360,42 @@ def test_a_reset_finishes_the_first_snapshots_and_rejects_a_running_worker(proje
 
 
 def test_a_reset_rejects_a_worker_whose_event_loop_pauses_between_tests(project):
-    """Such a worker has no pull, so NATS doesn't show it."""
+    """Such a worker has no pull, so NATS doesn't show it. A cancelled one may end later."""
 
-    async def start():
-        connection = await nats.connect(mnc.nats_url)
-        work = mnc_client.work(connection.jetstream(), "cs", "orders", "copy", id, stop=stop)
-        worker = asyncio.create_task(work)
+    async def work(handled, stop):
+        asyncio.current_task().cancel()
+        with suppress(asyncio.CancelledError):  # an earlier cancellation stops no worker
+            await asyncio.sleep(0)
+        js = connection.jetstream()
+        await mnc_client.work(js, "cs", "orders", "copy", handled.append, stop=stop)
+
+    async def start(handled, stop=None):
+        worker = asyncio.create_task(work(handled, stop))
         await mnc.wait("copy")
-        return connection, worker
+        return worker
 
     with start_mnc(project / "mnc.toml") as mnc, asyncio.Runner() as runner:
-        stop = asyncio.Event()
-        connection, worker = runner.run(start())
+        connection = runner.run(nats.connect(mnc.nats_url))
+        handled_by_first = []
+        first = runner.run(start(handled_by_first))
         with pytest.raises(AssertionError, match="still run: copy"):
             mnc.reset()
-        stop.set()
-        runner.get_loop().run_until_complete(worker)
-        runner.run(connection.close())
+        first.cancel()
         mnc.reset()
+
+        with MongoClient(mnc.mongo_uri) as client:
+            client.shop.orders.insert_one({"_id": 1})
+        mnc.wait(stream_only=True)
+        handled_by_second = []
+        stop = asyncio.Event()
+        second = runner.run(start(handled_by_second, stop))
+        assert [it.id for it in handled_by_second] == [1]
+        stop.set()
+        mnc.reset()
+
+        runner.run(asyncio.wait([first, second]))
+        runner.run(connection.close())
+        assert (first.cancelled(), handled_by_first) == (True, [])
 
 
 def test_one_wait_covers_a_chain_of_handlers(project):

@@ -8,27 +8,35 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass, field
-from typing import Final
+from typing import Any, Final, cast
 
 from nats.js import JetStreamContext
 
 from .causes import describe
 
 
-@dataclass(frozen=True, eq=False)
 class RunningWorker:
     """A call of `work` that hasn't returned."""
 
-    name: str
-    jetstream: JetStreamContext
-    stop: asyncio.Event
-    loop: asyncio.AbstractEventLoop = field(default_factory=asyncio.get_running_loop)
+    def __init__(self, name: str, jetstream: JetStreamContext, stop: asyncio.Event) -> None:
+        self.name = name
+        self.jetstream = jetstream
+        self._stop = stop
+        self._task = cast("asyncio.Task[Any]", asyncio.current_task())
+        self._earlier_cancellations = self._task.cancelling()
+        """Those that the task has caught before this call, and that don't stop this worker."""
 
     @property
     def is_suspended(self) -> bool:
         """Whether the worker will continue with its event loop, which doesn't run now."""
-        return not (self.loop.is_running() or self.loop.is_closed() or self.stop.is_set())
+        loop = self._task.get_loop()
+        return not (loop.is_running() or loop.is_closed() or self._is_stopping)
+
+    @property
+    def _is_stopping(self) -> bool:
+        """Whether the worker will only shut down, and so never receive a later test's events."""
+        is_cancelled = self._task.cancelling() > self._earlier_cancellations
+        return is_cancelled or self._stop.is_set()
 
 
 running_workers: Final = set[RunningWorker]()
