@@ -201,16 +201,28 @@ def test_the_manuals_macro_merges_tenants_with_long_names_variants_and_missing_f
         ]
 
 
-def test_the_manuals_macro_fails_instead_of_leaving_values_out(shop):
+@pytest.mark.parametrize("has_own_comments", [False, True])
+def test_the_manuals_macro_fails_instead_of_leaving_values_out(shop, has_own_comments):
     usual = {"n": 1, "at": datetime(2024, 1, 31, tzinfo=UTC), "code": "a", "readings_count": 1}
     shop.start("tenant_a.orders")
     shop.keep(usual | {"readings": [1], "scores": {"math": 1, "all": [1]}, "tags": ["a"]})
     shop.start("tenant_b.orders")
-    shop.keep(usual | {"readings": [*range(140)], "scores": {"2024": 1}, "code": 7})
+    shop.keep(
+        usual | {"readings": [*range(140)], "scores": {"2024": 1}, "code": 7},
+        {"items": [{"sizes": 1}, {"sizes": {"42": 1}}], "days": [{"2024": 1}]},
+    )
+    if has_own_comments:
+        for view, column in shop.query(
+            "select table_name, column_name from information_schema.columns"
+            " where table_schema = 'analytics' and data_type = 'jsonb'"
+        ):
+            shop.db.execute(f"""comment on column analytics."{view}".{column} is 'Sensor values'""")
     for columns, path, problem in (
         ({"value": "numeric"}, "readings[]", "tenant_b has readings[] within the jsonb column"),
         ({"value": "numeric"}, "scores.all[]", "tenant_b has scores.all[] within"),
         ({"scores__math": "numeric"}, "", "tenant_b has scores.math within"),
+        ({"sizes__xl": "numeric"}, "items[]", "tenant_b has items[].sizes.xl within"),
+        ({"today": "numeric"}, "days[]", "tenant_b has days[].today within"),
         ({"at": "timestamp"}, "", "has at as timestamp with time zone, not as timestamp"),
         ({"n": "integer"}, "", "has n as numeric, not as integer"),
         ({"code": "varchar"}, "", "tenant_a has code as text, not as varchar"),
