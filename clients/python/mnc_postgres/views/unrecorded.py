@@ -1,8 +1,9 @@
 """Find the views that a sink has created, but that have no record in `mnc_view_plans`.
 
-`pg_dump --schema-only` leaves such views, and so does a publication without that table. No sink can
-keep a view without its plan. A successor would need another name, and reports would still read the
-old view, so the keeper waits for the administrator instead.
+`pg_dump --schema-only` leaves such views, and so does a publication without that table. A renamed
+view or schema looks the same, because a record has the view's name. No sink can keep a view without
+its plan. A successor would need another name, and reports would still read the old view, so the
+keeper waits for the administrator instead.
 
 The aliases in a view's query show that a sink has written it, and its name shows for which table.
 """
@@ -72,7 +73,10 @@ def explain_unrecorded(views: list[Unrecorded], layout: Layout) -> str:
     return (
         f"no sink keeps {names}, because {plans_of(layout)} has no record of them. If the database "
         "was copied without the rows of mnc_view_plans and mnc_typed_states, copy those rows from "
-        "the original. Otherwise, drop these views, and the sink creates new ones"
+        "the original. If you have renamed a view, give it a name that doesn't begin with "
+        f"{layout.names.table}. If you have renamed the views' schema, undo that, or follow "
+        '"Remove the views" in docs/postgres-reference.md. Otherwise, drop these views, and the '
+        "sink creates new ones"
     )
 
 
