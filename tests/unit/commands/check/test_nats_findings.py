@@ -59,6 +59,8 @@ def _payload_limits(events, payloads):
         (findings.version((2, 12, 1)), "ok", "2.15.1 or newer is recommended"),
         (findings.version((2, 10, 0)), "ok", "2.10.0;"),
         (findings.version((2, 9, 25)), "problem", "2.9.25 isn't supported"),
+        (findings.version((2, 9, 25), domain="hub"), "warning", "as a leaf node"),
+        (findings.version((2, 15, 1), domain="hub"), "ok", "2.15.1;"),
         (findings.jetstream(None), "ok", "is available"),
         (findings.jetstream(_account(-1)), "ok", "2 KiB for"),
         (findings.jetstream(_account(4096)), "ok", "2 KiB of 4 KiB"),
