@@ -68,6 +68,11 @@ def read_paths(pipeline: str, *, skipped_stages: int = 0) -> set[str]:
     return found
 
 
+def tested_paths(pipeline: str) -> set[str]:
+    """Return the paths that any `$match` tests."""
+    return {path for stage in json.loads(pipeline) for path in read_by_query(stage.get("$match"))}
+
+
 def removed_paths(pipeline: str) -> Sequence[str]:
     """Return the paths that any stage removes."""
     return [change.path for change in changes(pipeline) if change.value == REMOVE]

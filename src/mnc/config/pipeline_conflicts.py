@@ -3,7 +3,7 @@
 Each function returns the description of a conflict, with its remedy, or None.
 """
 
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 
 from mnc.config.paths import is_within, overlap
 from mnc.config.pipeline_changes import (
@@ -16,6 +16,7 @@ from mnc.config.pipeline_changes import (
     fields_among,
     path_of,
     sources,
+    tested_paths,
 )
 from mnc.config.pipeline_corrections import with_pre_image
 
@@ -35,17 +36,20 @@ def changed_input(pipeline: str, setting: str, fields: Collection[str]) -> str |
     return None
 
 
-def computed_without_document(pipeline: str) -> str | None:
-    """Describe a computed field, for updates that have no document.
+def computed_without_document(pipeline: str, is_published: Callable[[str], bool]) -> str | None:
+    """Describe a computed field that is published or filtered on, for updates without a document.
 
     `updatedFields` never has such a field, because it would have the original value.
     """
+    tested = fields_among(tested_paths(pipeline), DOCUMENT)
     for field, _, _ in field_changes(pipeline):
-        if computed_from(pipeline, field):
+        is_used = is_published(field) or any(overlap(field, it) for it in tested)
+        if is_used and computed_from(pipeline, field):
             return (
                 f"MONGO_PIPELINE computes {path_of(field)} from the document, which updates lack "
                 "with MONGO_FULL_DOCUMENT=off, so consumers would never get its new value: set "
-                "MONGO_FULL_DOCUMENT=updateLookup or required"
+                "MONGO_FULL_DOCUMENT=updateLookup or required; if the collection was already "
+                "published, its copies may have outdated values, so then run `mnc snapshot`"
             )
     return None
 
@@ -58,10 +62,19 @@ def other_value_in_pre_image(pipeline: str, fields: Collection[str]) -> str | No
     differing = sorted(field for field in fields if not _is_alike_in_pre_image(pipeline, field))
     if not differing:
         return None
+    names = ", ".join(differing)
+    if corrected := with_pre_image(pipeline, differing):
+        remedy = f"change the pipeline to {corrected}"
+    else:
+        remedy = (
+            f"remove {names} from NATS_SUBJECT and NATS_HEADER_FIELDS, or keep {names} in "
+            f"{PRE_IMAGE}, with the same stages as in {DOCUMENT}, and $unset by name each other "
+            "field that the pre-image must not show"
+        )
     return (
-        f"subjects or headers read {', '.join(differing)}, which MONGO_PIPELINE doesn't change "
-        f"alike in {DOCUMENT} and {PRE_IMAGE}, so a delete would get another subject or header "
-        f"than its document: change the pipeline to {with_pre_image(pipeline, differing)}"
+        f"subjects or headers read {names}, which MONGO_PIPELINE doesn't change alike in "
+        f"{DOCUMENT} and {PRE_IMAGE}, so a delete would get another subject or header than its "
+        f"document: {remedy}"
     )
 
 

@@ -5,7 +5,7 @@ The arguments are the texts of checked pipelines, and so are the results.
 
 import json
 import re
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Final
 
 from mnc.config.aggregation_pipeline import normalized
@@ -17,9 +17,10 @@ from mnc.config.pipeline_changes import (
     Change,
     changes,
     changes_by_stage,
-    changes_of_stage,
     field_changes,
     fields_among,
+    path_of,
+    read_paths,
 )
 
 _Stage = Mapping[str, object]
@@ -27,19 +28,26 @@ _Stage = Mapping[str, object]
 _READS_DOCUMENT: Final = re.compile(rf"^(\$|\$\$ROOT\.|\$\$CURRENT\.){DOCUMENT}(?=\.|$)")
 
 
-def with_pre_image(pipeline: str, fields: Collection[str]) -> str:
-    """Return a pipeline that changes some fields in the pre-image exactly as in the document."""
+def with_pre_image(pipeline: str, fields: Collection[str]) -> str | None:
+    """Return `pipeline`, followed by stages that change fields in the pre-image as in the document.
+
+    The existing stages stay as they are, because any of them may hide something. Return None if
+    further stages can't do it: if the pipeline has already changed what they would read or write,
+    or if an expression reaches the document in a way that can't be redirected, as through `$$ROOT`.
+    """
     involved = _involved(pipeline, fields)
     stages = list[_Stage]()
-    for stage in json.loads(pipeline):
-        written = changes_of_stage(stage)
-        kept = [it for it in written if not _is_about(it, involved, PRE_IMAGE)]
+    paths = {path_of(field, PRE_IMAGE) for field in involved}
+    for written in changes_by_stage(pipeline):
         added = [_for_pre_image(it) for it in written if _is_about(it, involved, DOCUMENT)]
-        if kept == written and not added:
-            stages.append(stage)
-        else:
-            stages += _as_stages([*kept, *added])
-    return normalized(stages)
+        stages += _as_stages(added)
+        paths.update(it.path for it in added)
+    read = read_paths(normalized(stages))
+    if any(overlap(path, DOCUMENT) for path in read):
+        return None
+    if any(overlap(change.path, path) for change in changes(pipeline) for path in paths | read):
+        return None
+    return normalized([*json.loads(pipeline), *stages])
 
 
 def with_changes_of(other: str, pipeline: str, fields: Collection[str]) -> str:
@@ -53,13 +61,15 @@ def with_changes_of(other: str, pipeline: str, fields: Collection[str]) -> str:
     return normalized([*stages, *json.loads(pipeline)])
 
 
-def _involved(pipeline: str, fields: Iterable[str]) -> Collection[str]:
+def _involved(pipeline: str, fields: Collection[str]) -> Collection[str]:
     """Return `fields`, and the fields that their expressions read, such as temporary ones."""
     involved = {*fields}
-    for field, value, _ in reversed(field_changes(pipeline)):
-        if any(overlap(field, it) for it in involved):
+    for field, value, _ in field_changes(pipeline):
+        if any(overlap(field, it) for it in fields):
             involved |= fields_among({*read_by_expression(value)}, DOCUMENT)
-    return involved
+    if involved == {*fields}:
+        return involved
+    return _involved(pipeline, involved)
 
 
 def _is_about(change: Change, fields: Collection[str], *parts: str) -> bool:

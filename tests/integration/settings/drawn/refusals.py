@@ -58,7 +58,9 @@ def contradictions(own):
             "matches" in own.pipeline.ideas and own.full_document == "whenAvailable" and has_updates
         ),
         "would never get its new value": (
-            own.full_document == "off" and has_updates and any(it.is_computed for it in own.ideas)
+            own.full_document == "off"
+            and has_updates
+            and any(it.is_computed and _passes_lists(own, it.sets) for it in own.ideas)
         ),
         OTHER_PRE_IMAGE: (
             uses_pre_image
@@ -85,8 +87,13 @@ def _hidden(own):
 
 
 def _shows(own, field):
+    return _passes_lists(own, field) and _hidden(own).isdisjoint({field, field.partition(".")[0]})
+
+
+def _passes_lists(own, field):
+    """Return whether a field is published, if only in masked form."""
     if field == WHOLE:
         return True
     if own.included and not any(f"{it}.".startswith(f"{field}.") for it in own.included):
         return False
-    return _hidden(own).isdisjoint({field, field.partition(".")[0]})
+    return {*own.excluded}.isdisjoint({field, field.partition(".")[0]})
