@@ -10,6 +10,7 @@ import pytest
 from tests.support.guarded import SECRET
 from tests.support.jetstream import ask_jetstream
 from tests.support.logs import unchanged_logging
+from tests.support.two_streams import first_stream
 
 from mnc.commands.cli import run
 
@@ -40,6 +41,8 @@ class Checked:
     def _finding(self, area, check):
         findings = json.loads(self.stdout)["findings"]
         found = [f for f in findings if (f["area"], f["check"]) == (area, check)]
+        # Of two streams, a test examines the second.
+        found = [f for f in found if not f["found"].startswith(f"stream {first_stream('')}")]
         assert len(found) == 1, f"{len(found)} findings about {area}, {check}: {self.stdout}"
         return found[0]
 

@@ -18,6 +18,7 @@
 | --- | --- |
 | `connector` | `mnc serve` as a process |
 | `deployment` | a database, a stream, and the connectors between them |
+| `two_streams` | settings with a second stream and a second partition |
 | `cluster` | several instances of one deployment |
 | `forked` | a quick start of `mnc`, the sink and the Python clients |
 | `released` | the last release of `mnc` |

@@ -14,6 +14,7 @@ from tests.support.jetstream import ask_jetstream, create_stream, delete_buckets
 from tests.support.oracle import Oracle
 from tests.support.soak import beside_bystanders, note_figures, wants_bystanders
 from tests.support.timers import short_timers
+from tests.support.two_streams import first_stream, variables_for
 from tests.support.waiting import wait_until
 from tests.support.writer import Writer
 
@@ -28,6 +29,9 @@ DUPLICATE_WINDOW_S = 0.1
 
 _COMPLETE_S = 60.0
 """How long the stream may take to get all writes; a lane's backoff may take half of that."""
+
+_ON_ONE_STREAM = ("tail", "dead-letters")
+"""The commands that only work on the stream in NATS_STREAM_NAME."""
 
 
 class Deployment:
@@ -80,8 +84,15 @@ class Deployment:
         return connector
 
     def run(self, *command, timeout_s=60):
-        """Run another `mnc` command with the connectors' settings."""
-        return run_mnc(*command, env=self.settings, timeout_s=timeout_s)
+        """Run another `mnc` command with the connectors' settings.
+
+        If `self.stream` is the second stream, a command for one stream is pointed at it.
+        """
+        environ = dict(self.settings)
+        is_second = environ.get("NATS_STREAM_NAME") == first_stream(self.stream)
+        if is_second and command[0] in _ON_ONE_STREAM:
+            environ["NATS_STREAM_NAME"] = self.stream
+        return run_mnc(*command, env=environ, timeout_s=timeout_s)
 
     def writer(self, *, seed, pause_s=0.003, collections=None):
         """Return a writer for `collections`; by default, for those of the deployment."""
@@ -156,7 +167,7 @@ def deploy(request, tmp_path, start_own_mongod, start_own_nats):
     `settings` are the connectors', by their names. The stream exists already, with a duplicate
     window of DUPLICATE_WINDOW_S and this `retention`. If `make_stream` is False, mnc creates it, so
     a test that kills instances passes `CHECKLIST.settings`. In the soak test, the deployments of
-    fault tests get `bystanders`.
+    fault tests get `bystanders`. With `has_two_streams`, the deployment's stream is the second one.
     """
     del start_own_mongod, start_own_nats  # requested so that their servers outlive deployments
     deployments = []
@@ -168,6 +179,7 @@ def deploy(request, tmp_path, start_own_mongod, start_own_nats):
             nats_server=None,
             collections=COLLECTIONS,
             make_stream=True,
+            has_two_streams=False,
             retention=CHECKLIST,
             **settings,
         ):
@@ -181,19 +193,23 @@ def deploy(request, tmp_path, start_own_mongod, start_own_nats):
                 folder=tmp_path,
             )
             deployments.append(deployment)
+            streams = [deployment.stream]
+            if has_two_streams:
+                own = settings.keys() & {"MNC_CONFIG", "NATS_STREAM_NAME"}
+                assert not own, f"a test that sets {own} needs the marker `one_stream`"
+                deployment.settings |= variables_for(deployment.stream, tmp_path)
+                streams.append(first_stream(deployment.stream))
             cleanup.callback(deployment.client.close)
             if mongod is None:
                 cleanup.callback(deployment.client.drop_database, deployment.database)
             if nats_server is None:
                 cleanup.callback(delete_buckets, sink.url)
-                cleanup.callback(ask_jetstream, sink.url, f"STREAM.DELETE.{deployment.stream}")
+                for stream in streams:
+                    cleanup.callback(ask_jetstream, sink.url, f"STREAM.DELETE.{stream}")
             cleanup.callback(deployment.kill)
-            if make_stream:
+            for stream in streams if make_stream else ():
                 create_stream(
-                    sink.url,
-                    deployment.stream,
-                    duplicate_window_s=DUPLICATE_WINDOW_S,
-                    retention=retention,
+                    sink.url, stream, duplicate_window_s=DUPLICATE_WINDOW_S, retention=retention
                 )
             if collections and wants_bystanders(request.node):
                 cleanup.enter_context(beside_bystanders(request.node, deployment, tmp_path))

@@ -15,6 +15,7 @@ from tests.support.jetstream import ask_jetstream
 from tests.support.login_server import login_server, token_login
 from tests.support.servers import failing, is_sharded, skipped_on_mongos, start_mongod_alone
 from tests.support.soak import SOAK
+from tests.support.two_streams import first_stream
 from tests.support.waiting import wait_until
 
 _NOWHERE = {"MONGO_URI": "mongodb://127.0.0.1:1/shop", "NATS_SERVER_URL": "nats://127.0.0.1:1"}
@@ -25,10 +26,9 @@ _ATLAS_ERROR = 8000
 _OLD_TOKEN = "8200000001000000012B0229296E04"  # noqa: S105 - a resume token of the year 1970
 
 
-def _checkpoint_document(settings, collection, *, token):
-    name = settings["NATS_STREAM_NAME"]
+def _checkpoint_document(stream, collection, *, token):
     return {
-        "_id": {"stream": name, "database": name, "collection": collection},
+        "_id": {"stream": stream, "database": stream, "collection": collection},
         "token": token,
         "typeBits": None,
         "streamSeq": 0,
@@ -62,13 +62,13 @@ def test_check_passes_on_healthy_servers(settings):
 
 
 @pytest.mark.parametrize("count", [500, pytest.param(3000, marks=SOAK)])
-def test_check_handles_a_large_number_of_collections(settings, count):
+def test_check_handles_a_large_number_of_collections(settings, stream, count):
     """The many requests must not cause a timeout, and the report lists only ten of the names."""
-    url, stream = settings["NATS_SERVER_URL"], settings["NATS_STREAM_NAME"]
+    url = settings["NATS_SERVER_URL"]
     names = [f"c{number}" for number in range(count)]
     with MongoClient(settings["MONGO_URI"]) as client:
         tokens = client.get_default_database()["cs_resume_tokens"]
-        tokens.insert_many(_checkpoint_document(settings, name, token=_OLD_TOKEN) for name in names)
+        tokens.insert_many(_checkpoint_document(stream, name, token=_OLD_TOKEN) for name in names)
     create_stream(url, stream, subjects=[f"{stream}.>"])
     try:
         checked = run_check({**settings, "MONGO_WATCH_COLLECTIONS": ",".join(names)}, "--json")
@@ -81,10 +81,10 @@ def test_check_handles_a_large_number_of_collections(settings, count):
 
 
 @pytest.mark.sample
-def test_check_creates_no_stream_and_no_collection(settings):
+def test_check_creates_no_stream_and_no_collection(settings, stream):
     run_check(settings)
     names = ask_jetstream(settings["NATS_SERVER_URL"], "STREAM.NAMES")["streams"] or []
-    assert settings["NATS_STREAM_NAME"] not in names
+    assert {stream, first_stream(stream)}.isdisjoint(names)
     with MongoClient(settings["MONGO_URI"]) as client:
         assert client.get_default_database().list_collection_names() == []
 
@@ -99,12 +99,12 @@ def test_piped_output_has_one_tab_separated_line_per_finding(settings):
 
 @skipped_on_mongos("nothing says how far the oplogs of the shards reach back")
 @pytest.mark.sample
-def test_a_checkpoint_older_than_the_oplog_is_reported_as_a_problem(settings):
+def test_a_checkpoint_older_than_the_oplog_is_reported_as_a_problem(settings, stream):
     assert "no position yet" in run_check(settings, "--json").text("MongoDB", "positions")
     with MongoClient(settings["MONGO_URI"]) as client:
         database = client.get_default_database()
         database["cs_resume_tokens"].insert_one(
-            _checkpoint_document(settings, "users", token=_OLD_TOKEN)
+            _checkpoint_document(stream, "users", token=_OLD_TOKEN)
         )
     checked = run_check(settings, "--json")
     assert checked.code == 1
@@ -190,7 +190,7 @@ def test_check_reports_both_mongodb_and_nats_when_neither_is_reachable():
     assert "connection refused; start the server" in checked.text("NATS", "reachable")
 
 
-def test_mongodb_and_nats_are_checked_concurrently(settings, mongod, nats_server):
+def test_mongodb_and_nats_are_checked_concurrently(settings, stream, mongod, nats_server):
     """Proxies hold back the replies until both servers have been contacted."""
     with threaded(mongod.port) as mongo, threaded(nats_server.port) as nats:
 
@@ -206,7 +206,7 @@ def test_mongodb_and_nats_are_checked_concurrently(settings, mongod, nats_server
         mongo.inject(Hold())
         nats.inject(Trap(pattern=b"$JS.API"))
         uris = {
-            "MONGO_URI": mongo_uri(mongo.port, settings["NATS_STREAM_NAME"]) + _PATIENT,
+            "MONGO_URI": mongo_uri(mongo.port, stream) + _PATIENT,
             "NATS_SERVER_URL": nats_url(nats.port),
         }
         with ThreadPoolExecutor() as threads:
@@ -272,6 +272,7 @@ def test_reduced_metrics_are_suggested_for_many_collections(settings):
     assert "HTTP_METRICS=problems" in checked.text("settings", "metrics")
 
 
+@pytest.mark.one_stream
 def test_the_subject_count_estimate_covers_only_collections_with_ids_in_their_subjects(
     settings, tmp_path
 ):

@@ -22,7 +22,7 @@ _SCOPES = {}
 
 
 @pytest.fixture
-def unknowns(settings, monkeypatch):
+def unknowns(settings, stream, monkeypatch):
     """Provide a function that runs the command, and returns the texts of its unknown findings."""
     move_on_at = trio.move_on_at
 
@@ -31,7 +31,7 @@ def unknowns(settings, monkeypatch):
         return scope
 
     monkeypatch.setattr(trio, "move_on_at", noted)
-    url, stream = settings["NATS_SERVER_URL"], settings["NATS_STREAM_NAME"]
+    url = settings["NATS_SERVER_URL"]
     create_stream(url, stream, subjects=[f"{stream}.>"])
     consumer = {"stream_name": stream, "config": {"durable_name": "all"}}
     assert "error" not in ask_jetstream(url, f"CONSUMER.CREATE.{stream}.all", consumer)

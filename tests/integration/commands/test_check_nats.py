@@ -18,7 +18,7 @@ def test_check_fails_on_a_server_without_jetstream(settings, start_own_nats):
     assert "--jetstream" in checked.text("NATS", "JetStream")
 
 
-def test_check_reports_why_nats_denies_access(settings, start_own_nats):
+def test_check_reports_why_nats_denies_access(settings, stream, start_own_nats):
     """A wrong password, missing permissions and disabled JetStream each get their own message."""
     server = start_own_nats(
         extra_config=f"""accounts {{
@@ -41,8 +41,7 @@ def test_check_reports_why_nats_denies_access(settings, start_own_nats):
     assert wrong.code == 1
     assert "authorization violation" in wrong.text("NATS", "reachable")
     some = check("some")
-    stream = settings["NATS_STREAM_NAME"]
-    denied = f"$JS.API.STREAM.CREATE.{stream}, {stream}.users.*.*, {stream}_position.users"
+    denied = f"$JS.API.STREAM.CREATE.{stream}, {stream}.users.*.*.*, {stream}_position.users"
     assert some.code == 1
     assert denied in some.text("NATS", "permissions")
     other = check("other")
@@ -51,14 +50,13 @@ def test_check_reports_why_nats_denies_access(settings, start_own_nats):
 
 
 def test_check_reports_a_subject_transform_and_fails_if_it_applies_to_markers(
-    settings, nats_server
+    settings, stream, nats_server
 ):
     """A stream's `subject_transform` rewrites the subjects under which messages are stored.
 
     `mnc check` accepts a transform of events. It fails if markers are rewritten too, because mnc
     couldn't find its positions after a restart.
     """
-    stream = settings["NATS_STREAM_NAME"]
     transform = {"src": f"{stream}.>", "dest": "moved.>"}
     create_stream(nats_server.url, stream, subjects=[f"{stream}.>"], subject_transform=transform)
     assert "moved.>" in run_check(settings, "--json").text("NATS", "subjects")
@@ -70,13 +68,15 @@ def test_check_reports_a_subject_transform_and_fails_if_it_applies_to_markers(
     assert "position markers" in checked.text("NATS", "stream")
 
 
-def test_check_fails_if_the_stream_rejects_a_second_message_on_a_subject(settings, nats_server):
+def test_check_fails_if_the_stream_rejects_a_second_message_on_a_subject(
+    settings, stream, nats_server
+):
     """With `discard_new_per_subject` and one message per subject, a stream would stall mnc.
 
     Two updates of a document have the same subject, so NATS would reject the second. The check
     passes once the stream is edited as `mnc check` suggests.
     """
-    url, stream = nats_server.url, settings["NATS_STREAM_NAME"]
+    url = nats_server.url
     limits = {"discard": "new", "discard_new_per_subject": True, "max_msgs_per_subject": 1}
     made = create_stream(url, stream, subjects=[f"{stream}.>"], max_bytes=2**30, **limits)
     checked = run_check(settings, "--json")
@@ -88,13 +88,14 @@ def test_check_fails_if_the_stream_rejects_a_second_message_on_a_subject(setting
     assert run_check(settings, "--json").level("NATS", "limits") == "ok"
 
 
-def test_check_warns_about_a_mirror_that_also_replicates_position_markers(settings, nats_server):
+def test_check_warns_about_a_mirror_that_also_replicates_position_markers(
+    settings, stream, nats_server
+):
     """An unfiltered JetStream mirror of mnc's stream copies the markers along with the events.
 
     `mnc check` suggests a subject filter that selects only the events. A stream that already copies
     through such a filter causes no warning.
     """
-    stream = settings["NATS_STREAM_NAME"]
     create_stream(nats_server.url, stream, subjects=[f"{stream}.>"])
     source = {"name": stream, "filter_subject": f"{stream}.>"}
     create_stream(nats_server.url, f"{stream}_filtered", sources=[source])
@@ -107,10 +108,12 @@ def test_check_warns_about_a_mirror_that_also_replicates_position_markers(settin
 
 
 @pytest.mark.parametrize("version", [OLD_SERVERS[0], None])
-def test_check_warns_if_atomic_batch_publishing_is_unavailable(settings, start_own_nats, version):
+@pytest.mark.one_partition  # other subjects need atomic batches
+def test_check_warns_if_atomic_batch_publishing_is_unavailable(
+    settings, stream, start_own_nats, version
+):
     """The warning suggests a fix. With NATS_REQUIRE_FENCING, the check fails instead."""
     server = start_own_nats(version=version, extra_config=DENYING)
-    stream = settings["NATS_STREAM_NAME"]
     create_stream(server.url, stream, subjects=[f"{stream}.>"])
     settings = {**settings, "NATS_SERVER_URL": login(server.url, "mnc")}
     checked = run_check(settings, "--json")
@@ -124,8 +127,8 @@ def test_check_warns_if_atomic_batch_publishing_is_unavailable(settings, start_o
     assert refused.level("NATS", "publishing") == "problem"
 
 
-def test_check_fails_if_another_stream_owns_a_subject_that_mnc_needs(settings):
-    url, stream = settings["NATS_SERVER_URL"], settings["NATS_STREAM_NAME"]
+def test_check_fails_if_another_stream_owns_a_subject_that_mnc_needs(settings, stream):
+    url = settings["NATS_SERVER_URL"]
     create_stream(url, "other", subjects=[f"{stream}_position.users"])
     try:
         checked = run_check(settings, "--json")
@@ -135,9 +138,11 @@ def test_check_fails_if_another_stream_owns_a_subject_that_mnc_needs(settings):
     assert "stream other" in checked.text("NATS", "subjects")
 
 
-def test_check_warns_about_risky_settings_of_an_existing_stream_without_changing_them(settings):
+def test_check_warns_about_risky_settings_of_an_existing_stream_without_changing_them(
+    settings, stream
+):
     """An operator has created the stream with interest retention and memory storage."""
-    url, stream = settings["NATS_SERVER_URL"], settings["NATS_STREAM_NAME"]
+    url = settings["NATS_SERVER_URL"]
     chosen = {"retention": "interest", "storage": "memory", "max_msg_size": 1000}
     made = create_stream(url, stream, subjects=[f"{stream}.>"], **chosen)
     checked = run_check(settings, "--json")
@@ -152,12 +157,14 @@ def test_check_warns_about_risky_settings_of_an_existing_stream_without_changing
         assert said in checked.text("NATS", check)
 
 
-def test_check_warns_about_interest_retention_until_the_stream_has_limits_retention(settings):
+def test_check_warns_about_interest_retention_until_the_stream_has_limits_retention(
+    settings, stream
+):
     """`mnc check` warns about interest retention even if the events have a durable consumer.
 
     The stream still drops dead letters and markers, which that consumer's filter doesn't match.
     """
-    url, stream = settings["NATS_SERVER_URL"], settings["NATS_STREAM_NAME"]
+    url = settings["NATS_SERVER_URL"]
     week_ns = 7 * 86_400 * 10**9
     made = create_stream(
         url, stream, subjects=[f"{stream}.>"], retention="interest", max_age=week_ns
@@ -186,13 +193,19 @@ def test_check_fails_if_the_account_requires_a_stream_size_limit_and_none_is_set
     assert "set NATS_STREAM_MAX_BYTES" in checked.text("NATS", "stream size")
     too_much = run_check(settings | {"NATS_STREAM_MAX_BYTES": "16GiB"}, "--json")
     assert "has 15 GiB left" in too_much.text("NATS", "stream size")
-    fitting = run_check(settings | {"NATS_STREAM_MAX_BYTES": "10GiB"}, "--json")
+    twice = run_check(settings | {"NATS_STREAM_MAX_BYTES": "10GiB"}, "--json")
+    assert twice.code == 1  # each of the two streams would fit alone
+    fitting = run_check(settings | {"NATS_STREAM_MAX_BYTES": "7GiB"}, "--json")
     assert fitting.code == 0
     assert "stream size" not in fitting.stdout
     assert fitting.level("NATS", "server storage") == "unknown"
 
 
-def test_check_reports_stream_setting_changes_that_nats_would_reject(settings, start_own_nats):
+@pytest.mark.one_stream
+@pytest.mark.one_partition  # a rejected update would also leave it without atomic batches
+def test_check_reports_stream_setting_changes_that_nats_would_reject(
+    settings, stream, start_own_nats
+):
     """`mnc check` predicts whether `mnc serve` could apply new settings to the existing stream.
 
     Four changes must be reported as problems:
@@ -212,7 +225,7 @@ def test_check_reports_stream_setting_changes_that_nats_would_reject(settings, s
             no_auth_user: operator"""
     )
     settings |= {"NATS_SERVER_URL": server.url}
-    stream, own = settings["NATS_STREAM_NAME"], {"description": ", kept by mnc", "max_bytes": 2**22}
+    own = {"description": ", kept by mnc", "max_bytes": 2**22}
     create_stream(server.url, stream, subjects=[f"{stream}.>"], **own)
     create_stream(server.url, f"OBJ_{stream}_payloads", subjects=["payloads"], **own)
 
@@ -230,14 +243,14 @@ def test_check_reports_stream_setting_changes_that_nats_would_reject(settings, s
 
 @pytest.mark.parametrize(("oversize", "is_changed"), [("objectstore", True), ("stop", False)])
 def test_check_announces_a_retention_change_for_the_payload_bucket_only_if_it_is_in_use(
-    settings, start_own_nats, oversize, is_changed
+    settings, stream, start_own_nats, oversize, is_changed
 ):
     """`mnc check` lists the streams to which `mnc serve` would apply a new NATS_STREAM_MAX_AGE.
 
     The payload bucket is the object store for oversized events. With `NATS_OVERSIZE=stop`, mnc
     neither uses nor changes that bucket, so the check must not list it.
     """
-    url, stream = start_own_nats().url, settings["NATS_STREAM_NAME"]
+    url = start_own_nats().url
     bucket = f"OBJ_{stream}_payloads"
     create_stream(url, stream, subjects=[f"{stream}.>"], description=", kept by mnc")
     create_stream(url, bucket, subjects=["payloads"], description=", kept by mnc")
@@ -247,7 +260,7 @@ def test_check_announces_a_retention_change_for_the_payload_bucket_only_if_it_is
     assert (f"stream {bucket} has no maximum age" in said) == is_changed
 
 
-def test_check_passes_on_both_a_leaf_node_and_its_hub(settings, start_own_nats):
+def test_check_passes_on_both_a_leaf_node_and_its_hub(settings, stream, start_own_nats):
     """A NATS leaf node and its hub each have a stream of the same name.
 
     Both servers may reply to a request from `mnc check`, in either order. The check must use the
@@ -263,7 +276,7 @@ def test_check_passes_on_both_a_leaf_node_and_its_hub(settings, start_own_nats):
     )
     leaf.wait_until(lambda: leaf.has_logged("Leafnode connection created"), timeout_s=10)
     for server in (hub, leaf):
-        create_stream(server.url, settings["NATS_STREAM_NAME"], subjects=["events.>"])
+        create_stream(server.url, stream, subjects=["events.>"])
         for _ in range(3):  # either server may reply first
             checked = run_check({**settings, "NATS_SERVER_URL": server.url}, "--json")
             assert checked.code == 0, checked.stdout
@@ -288,7 +301,9 @@ def test_check_suggests_nats_inbox_prefix_if_the_default_inbox_is_denied(setting
     assert run_check({**settings, "NATS_INBOX_PREFIX": "_INBOX_mnc"}, "--json").code == 0
 
 
-def test_a_missing_permission_for_the_payload_bucket_is_only_a_warning(settings, start_own_nats):
+def test_a_missing_permission_for_the_payload_bucket_is_only_a_warning(
+    settings, stream, start_own_nats
+):
     """The payload bucket is the object store for oversized events, so other events don't need it.
 
     With `NATS_OVERSIZE=deadletter`, the bucket is unused, and `mnc check` doesn't even warn.
@@ -300,7 +315,7 @@ def test_a_missing_permission_for_the_payload_bucket_is_only_a_warning(settings,
     settings |= {"NATS_SERVER_URL": f"nats://mnc:{SECRET}@127.0.0.1:{server.port}"}
     checked = run_check(settings, "--json")
     assert checked.level("NATS", "permissions") == "warning"
-    assert f"$O.{settings['NATS_STREAM_NAME']}_payloads.C.>" in checked.text("NATS", "permissions")
+    assert f"$O.{stream}_payloads.C.>" in checked.text("NATS", "permissions")
     other = run_check({**settings, "NATS_OVERSIZE": "deadletter"}, "--json")
     assert other.level("NATS", "permissions") == "ok"
 

@@ -9,6 +9,8 @@ from tests.support.jetstream import ask_jetstream
 from tests.support.manual import all_connector_permissions
 from tests.support.servers import login, reload
 
+pytestmark = [pytest.mark.one_stream, pytest.mark.one_partition]  # as in the manual's permissions
+
 _BLOCKS = all_connector_permissions()
 _ADVISORY = "$JS.EVENT.ADVISORY.CONSUMER.CREATED.cs.*"
 

@@ -14,6 +14,8 @@ from tests.support.waiting import wait_until
 
 from mnc.nats.config.stream_config import BATCH_FLAGS, new_config
 
+pytestmark = [pytest.mark.one_stream, pytest.mark.one_partition]  # each setup declares its own
+
 _NO_UPDATE, _NO_CREATE = "$JS.API.STREAM.UPDATE.>", "$JS.API.STREAM.CREATE.>"
 _NO_SYS, _NO_LIST = "$SYS.>", "$JS.API.STREAM.LIST"
 _TENANTS = {"NATS_SUBJECT": "{stream}.{database}.{collection}.{operation}.{id}"}

@@ -79,6 +79,7 @@ def test_forget_on_an_unwatched_collection_takes_effect_when_it_is_watched_again
 
 
 @pytest.mark.short_timers("requests")
+@pytest.mark.one_stream
 def test_forget_and_snapshot_accept_globs_and_a_snapshot_by_glob_skips_an_outbox(deploy, tmp_path):
     """`mnc forget 't_*'` and `mnc snapshot '*.*'` act on many collections at once.
 

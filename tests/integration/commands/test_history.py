@@ -105,7 +105,7 @@ def test_retry_suggests_discarding_the_dead_letters_of_an_unwatched_collection(d
     refused = deployment.run("dead-letters", "retry", "--all")
     assert refused.returncode == 2
     remedy = "dead-letters discard --all --collection users"
-    assert f"`mnc {remedy}`" in refused.stderr
+    assert f"`NATS_STREAM_NAME={deployment.stream} mnc {remedy}`" in refused.stderr
     assert deployment.run(*remedy.split()).stdout == "removed 1 dead letter\n"
     assert deployment.run("dead-letters", "retry", "--all").returncode == 0
 
@@ -147,7 +147,7 @@ def test_a_dead_letter_is_retried_in_its_original_database_after_the_default_has
         deployment.client[crm].users.insert_one({"_id": 1})
     connector = deployment.start_ready(NATS_OVERSIZE="objectstore")
     done = deployment.run("dead-letters", "retry", "--all", "--collection", "users")
-    expected = "mnc: there are no dead letters\n"
+    expected = f"mnc: there are no dead letters in stream {deployment.stream}\n"
     if not is_key_reused:
         expected += "mnc: MONGO_WATCH_COLLECTIONS: 'users' is not a watched collection\n"
     assert (done.stdout, done.stderr) == ("", expected)

@@ -19,6 +19,8 @@ from tests.support.oracle import compare, event_of
 from tests.support.servers import failing
 from tests.support.waiting import wait_until
 
+pytestmark = [pytest.mark.one_stream, pytest.mark.one_partition]  # as the earlier connector had
+
 _COLLECTIONS = ("users", "movies", "quiet")
 _HISTORY_LOST = 286
 

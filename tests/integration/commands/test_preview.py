@@ -20,14 +20,11 @@ def users(mongod, database):
 
 
 @pytest.fixture
-def settings(mongod, nats_server, database):
+def settings(settings):
     """Exclude one field that exists, and one whose name is misspelt."""
-    return {
-        "MONGO_URI": mongod.database_uri(database),
+    return settings | {
         "MONGO_WATCH_COLLECTIONS": "user*",
         "MONGO_EXCLUDE_FIELDS": "email,emial",
-        "NATS_SERVER_URL": nats_server.url,
-        "NATS_STREAM_NAME": database,
         "NATS_PAYLOAD": "document",
     }
 
@@ -37,7 +34,7 @@ def test_preview_shows_documents_as_messages_without_publishing_them(settings, u
     found = run_mnc("preview", "--json", "--count", "2", env=settings)
     assert found.returncode == 0, found.stderr
     lines = [json.loads(line) for line in found.stdout.splitlines()]
-    assert [line["subject"] for line in lines] == [f"{database}.users.read.{it}" for it in (0, 1)]
+    assert [line["subject"] for line in lines] == [f"{database}.users.read.1.{it}" for it in (0, 1)]
     assert [line["payload"] for line in lines] == [{"_id": it, "name": "Ann"} for it in (0, 1)]
     assert lines[0]["headers"]["ce-type"] == "mongodb.read"
     assert "no sampled document has the field emial" in found.stderr
@@ -77,7 +74,7 @@ def test_preview_with_ago_shows_recent_changes_as_messages(settings, users, data
     found = run_mnc("preview", "users", "--ago", "30s", env=settings | operations)
     assert found.returncode == 0, found.stderr
     subjects = [line for line in found.stdout.splitlines() if line.startswith(f"{database}.")]
-    assert subjects == [f"{database}.users.update.3", f"{database}.users.drop.k:null"]
+    assert subjects == [f"{database}.users.update.1.3", f"{database}.users.drop.k:null.k:null"]
 
 
 def test_check_warns_about_a_misspelt_name_in_mongo_exclude_fields(settings, users):
@@ -90,6 +87,7 @@ def test_check_warns_about_a_misspelt_name_in_mongo_exclude_fields(settings, use
 
 @skipped_on_mongos("there is no set name")
 @pytest.mark.parametrize("command", [("preview", "users"), ("migrate",)], ids=" ".join)
+@pytest.mark.one_stream  # `mnc migrate` refuses a second one
 def test_a_wrong_replica_set_name_is_reported_without_waiting_for_a_timeout(
     command, settings, mongod
 ):

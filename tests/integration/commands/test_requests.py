@@ -24,8 +24,9 @@ def _stored(deployment):
 
 
 def _names(deployment):
-    """Return the events' subjects without the stream and collection prefix."""
-    return [message.subject.split(".", 2)[2] for message in _stored(deployment)]
+    """Return the events' operations and ids, such as `insert.1`."""
+    subjects = (message.subject.split(".") for message in _stored(deployment))
+    return [f"{tokens[2]}.{tokens[-1]}" for tokens in subjects]
 
 
 @pytest.mark.sample
@@ -60,6 +61,7 @@ def test_a_collection_stays_paused_after_the_connector_restarts(deploy, tmp_path
 
 
 @pytest.mark.short_timers("requests")
+@pytest.mark.one_stream
 def test_a_collection_stays_paused_when_mnc_switches_back_to_a_previous_stream(
     deploy, start_own_nats
 ):
@@ -375,6 +377,7 @@ def test_pause_reports_the_outcome_for_each_collection_if_mongodb_fails_midway(d
     assert done.stdout == "users: requested\nmovies: maybe requested\norders: not requested\n"
 
 
+@pytest.mark.one_stream  # so that one command retries two collections
 def test_retry_keeps_the_dead_letters_of_a_document_whose_delete_was_never_published(deploy):
     """`mnc dead-letters retry` can't republish a document that no longer exists.
 
@@ -415,10 +418,7 @@ def test_retry_keeps_the_dead_letters_of_a_document_whose_delete_was_never_publi
     assert (done.returncode, done.stdout) == (1, "users: kept\n")
     users.insert_one({"_id": "gone"})
     users.delete_one({"_id": "gone"})
-    wait_until(
-        lambda: any(it.subject.endswith(".users.delete.gone") for it in _stored(deployment)),
-        what="a delete that consumers see",
-    )
+    wait_until(lambda: "delete.gone" in _names(deployment), what="a delete that consumers see")
     done = deployment.run("dead-letters", "retry", "--all")
     assert (done.returncode, done.stdout) == (0, "users: removed\n")
 
@@ -475,7 +475,8 @@ def test_retry_publishes_the_current_version_of_dead_lettered_documents(deploy, 
     wait_until(lambda: connector.counted("dead_letters") == 2, what="their count")
     hint = deployment.run("verify", "--state-dir", str(tmp_path / "verify")).stdout
     assert "users\thint\t" in hint
-    assert "`mnc dead-letters retry --all --collection users`" in hint
+    retry = f"NATS_STREAM_NAME={deployment.stream} mnc dead-letters retry --all --collection users"
+    assert f"`{retry}`" in hint
     assert "mnc snapshot" not in hint
     failed = deployment.run("dead-letters", "retry", "--all", "--json")
     assert (failed.returncode, json.loads(failed.stdout)) == (
@@ -489,7 +490,8 @@ def test_retry_publishes_the_current_version_of_dead_lettered_documents(deploy, 
     assert connector.counted("dead_letters") == 1  # stored by the previous process
     assert deployment.run("dead-letters", "retry", "--all").stdout == "users: published again\n"
     wait_until(lambda: connector.counted("dead_letters") == 0, what="none of them")
-    assert deployment.run("dead-letters").stderr == "mnc: there are no dead letters\n"
+    none_left = f"mnc: there are no dead letters in stream {deployment.stream}\n"
+    assert deployment.run("dead-letters").stderr == none_left
     assert [it.subject.split(".")[2] for it in _stored(deployment)] == ["update", "read", "read"]
 
 

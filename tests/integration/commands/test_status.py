@@ -7,6 +7,7 @@ from contextlib import ExitStack, suppress
 
 import pytest
 from tests.support.forked import run_mnc
+from tests.support.two_streams import first_stream
 from tests.support.waiting import HANG_S, wait_until
 
 from mnc.commands.cli import run
@@ -77,7 +78,9 @@ def test_status_shows_a_ready_instance_with_its_collections_and_exits_with_0(dep
     assert not any(line.startswith("cluster") for line in lines)
 
     assert run(["status", "--json", "--url", f"http://127.0.0.1:{port}/status"]) == 0
-    assert json.loads(capfd.readouterr().out)["stream"] == deployment.stream
+    status = json.loads(capfd.readouterr().out)
+    assert status["stream"] == first_stream(deployment.stream)
+    assert [*status["other_streams"]] == [deployment.stream]
 
 
 def test_status_shows_why_an_instance_is_not_ready_and_exits_with_1(deploy, capfd):

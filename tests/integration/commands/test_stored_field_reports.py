@@ -33,7 +33,7 @@ def db(settings):
 
 
 @pytest.fixture
-def tenant(own, db):
+def tenant(own, db, stream):
     """Provide a function that creates a collection, and a checkpoint with a report about `path`."""
     queried = Settings(mongo_uri=own["MONGO_URI"], mongo_watch_collections="*", mongo_query=_QUERY)
 
@@ -50,7 +50,7 @@ def tenant(own, db):
             "basis": basis,
             "fingerprint": fingerprint(queried.for_collection(namespace), "MONGO_QUERY"),
         }
-        key = {"_id": document_key(own["NATS_STREAM_NAME"], namespace)}
+        key = {"_id": document_key(stream, namespace)}
         reports = {"fieldRecord.reports": [report] if path else []}
         db.cs_resume_tokens.update_one(key, {"$set": reports}, upsert=True)
 

@@ -11,8 +11,9 @@ from tests.support.jetstream import ask_jetstream, bucket_keys, change_stream, r
 from tests.support.waiting import wait_until
 
 
-def _lose(deployment, subject):
-    """Remove a message from the stream as soon as it is there."""
+def _lose(deployment, operation, document_id):
+    """Remove an event of `users` from the stream as soon as it is there."""
+    subject = f"users.{operation}.*.{document_id}"
     api = f"STREAM.MSG.{{}}.{deployment.stream}"
     query = {"last_by_subj": f"{deployment.stream}.{subject}"}
     message = wait_until(
@@ -48,9 +49,9 @@ def test_verify_reports_missing_extra_and_changed_documents_after_messages_are_l
 
         users.delete_one({"_id": "gone"})
         users.update_one({"_id": 1.5}, {"$inc": {"visits": 1}})
-        _lose(deployment, "users.delete.gone")
-        _lose(deployment, "users.update.f:1%2E5")
-        _lose(deployment, "users.insert.ann")
+        _lose(deployment, "delete", "gone")
+        _lose(deployment, "update", "f:1%2E5")
+        _lose(deployment, "insert", "ann")
 
         connector.pause()
         writer.wait_for_events(1)
@@ -78,6 +79,7 @@ def _kill_when_it_waits(deployment, command, errors):
     process.wait(10)
 
 
+@pytest.mark.one_partition
 def test_verify_and_tail_find_events_that_a_subject_transform_has_moved(deploy):
     """Neither command needs an additional setting for the stream's `subject_transform`."""
     deployment = deploy(collections=("users",), make_stream=False)
@@ -152,7 +154,7 @@ def test_verify_prints_the_first_ten_differences_and_counts_the_rest(deploy, tmp
     deployment = deploy(collections=("users",), retention=UNLIMITED)
     deployment.start_ready()
     deployment.db["users"].insert_many({"_id": f"u{number:02}"} for number in range(15))
-    _lose(deployment, "users.insert.u14")
+    _lose(deployment, "insert", "u14")
     subject = f"{deployment.stream}.users.>"
     ask_jetstream(deployment.nats_url, f"STREAM.PURGE.{deployment.stream}", {"filter": subject})
     command = ("verify", "users", "--state-dir", str(tmp_path))
@@ -205,7 +207,7 @@ def test_documents_whose_events_have_expired_are_reported_as_unknown_instead_of_
     assert "`mnc snapshot users`" in summary["hints"][0]
     users.replace_one({"_id": 1}, {"visits": 1})
     users.update_one({"_id": 1}, {"$inc": {"visits": 1}})
-    _lose(deployment, "users.update.1")
+    _lose(deployment, "update", 1)
     code, differences, summary = _verified(deployment, tmp_path)
     assert (code, differences, list(summary["unknown"].values())) == (1, {1: "changed"}, [19])
     assert deployment.run("snapshot", "users", "--wait").returncode == 0

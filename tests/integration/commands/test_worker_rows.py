@@ -34,6 +34,8 @@ def _diagnoses(connector):
 
 
 @pytest.mark.short_timers("watches")
+@pytest.mark.one_stream
+@pytest.mark.one_partition  # without a marker, only the default subjects are recognised
 def test_the_row_of_a_worker_says_that_its_collection_has_moved_to_another_stream(
     deploy, start_own_nats, tmp_path
 ):

@@ -185,7 +185,7 @@ def test_an_interrupted_restart_does_not_lose_the_worker(deploy):
         command = [sys.executable, "-c", _INTERRUPTED, *map(str, signals)]
         assert subprocess.call(command, env=deployment.settings, timeout=90) == exit_code
     row = json.loads(_run(deployment, "--json"))
-    assert (row["partitions"], row["backlog"]) == (1, 3)
+    assert (row["partitions"], row["backlog"]) == (2, 3)
 
 
 _WITH_A_FAST_CLOCK = """
@@ -237,6 +237,7 @@ def test_restarting_a_worker_keeps_its_consumer_if_the_nats_user_may_not_recreat
     assert "\tmailer\tusers\tnot running\t3\t" in _run(deployment)
 
 
+@pytest.mark.one_partition
 def test_a_worker_that_cannot_be_repartitioned_gets_its_changes_by_a_restart_and_a_rewind(deploy):
     """If `mnc workers repartition` fails, the suggested remedy delivers the unhandled changes.
 
@@ -321,7 +322,9 @@ def test_a_user_who_may_only_acknowledge_can_skip_and_learns_what_is_missing(
     deployment = _without_permission_to_create(deploy, start_own_nats)
     deployment.start_ready()
     with RunningWorker(deployment, concurrency=4):
-        deployment.db.users.insert_many({"poison": it} for it in range(2))
+        deployment.db.users.insert_many(
+            {"_id": it, "poison": 1} for it in range(2)
+        )  # one partition
 
         def failing():
             shown = json.loads(deployment.run("workers", "show", "mailer", "--json").stdout)

@@ -7,6 +7,7 @@ from tests.fakes.virtual_time import virtual_time
 from tests.stage.process import World
 from tests.stage.service.health.running import codes, running
 from tests.support.soak import variants
+from tests.support.two_streams import first_stream
 
 _READS = ["read"] * 3
 _SNAPSHOT = ["snapshotBegin", *_READS, "snapshotEnd"]
@@ -108,8 +109,9 @@ async def test_reading_an_arrival_again_requests_no_second_snapshot():
     world, settings = World(), {"mongo_snapshot": "initial", "mongo_watch_operations": "insert"}
     _out(world, "report")
     await _run(world, **settings)
-    before = await world.store.load(ns(""))
+    store = world.checkpoints.store(first_stream("cs"))  # which has discovery's checkpoint
+    before = await store.load(ns(""))
     await _run(world, lambda: (world.source.drop("report"), _out(world, "report")), **settings)
-    await world.store.reset(ns(""), before.progress, instead_of=await world.store.load(ns("")))
+    await store.reset(ns(""), before.progress, instead_of=await store.load(ns("")))
     await _run(world, **settings)
     assert _published(world, "report") == _READS * 2
