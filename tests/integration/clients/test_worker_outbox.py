@@ -1,6 +1,7 @@
 """An outbox's messages arrive as they were written, and in each key's order across replicas."""
 
 import json
+import signal
 import threading
 from collections import defaultdict
 from contextlib import contextmanager
@@ -68,6 +69,25 @@ def _assert_complete_and_in_order(service, sent):
             own.discard(step["sequence"])
 
 
+def _assert_no_stale_call(service, *, thawed, thawed_after):
+    """Check that no call begins after that of a later message of its key. Not for batches.
+
+    A freeze can come between a replica's check of its lease and the start of a call. So the first
+    call of the `thawed` replica is excused, which follows the first `thawed_after` calls.
+    """
+    calls = service.steps("began")
+    excused = next(it for it in calls[thawed_after:] if it["pid"] == thawed.pid)
+    newest = defaultdict(int)
+    for call in calls:
+        key = call["document"]["order"]
+        assert call["sequence"] >= newest[key] or call is excused, (call, service.log)
+        newest[key] = max(newest[key], call["sequence"])
+
+
+def _wait_caught_up(service, sent):
+    service.wait(lambda it: len(it.handled()) >= len(sent), "the messages so far")
+
+
 def _wait_at_work(service, *replicas):
     before, pids = len(service.steps("handled")), {it.pid for it in replicas}
     service.wait(
@@ -78,7 +98,7 @@ def _wait_at_work(service, *replicas):
 @pytest.mark.timeout(400)
 @pytest.mark.parametrize("seed", seeds(1, soak=5))
 @pytest.mark.parametrize("batch_size", [0, *variants(5)])
-def test_keys_stay_in_order_while_replicas_in_all_languages_are_added_killed_and_removed(
+def test_keys_stay_in_order_while_replicas_in_all_languages_are_added_killed_frozen_and_removed(
     *, seed, batch_size, start_own_nats, deploy, serve, worker_programs
 ):
     cluster = NatsCluster(start_own_nats)
@@ -96,13 +116,21 @@ def test_keys_stay_in_order_while_replicas_in_all_languages_are_added_killed_and
     with _sending(deployment.db.users) as sent:
         _wait_at_work(service, first := add(0))
         _wait_at_work(service, first, second := add(1), third := add(2))
+        _wait_caught_up(service, sent)  # with a backlog, several calls may be starting at once
+        second.send_signal(signal.SIGSTOP)
         first.kill()
-        _wait_at_work(service, second, third, fourth := add(3))
-        for leaving in (second, third):
-            leaving.terminate()
-            assert leaving.wait(TIMEOUT_S) == 0, service.log
-            _wait_at_work(service, fourth)
+        _wait_at_work(service, third, fourth := add(3))
+        _wait_caught_up(service, sent)
+        thawed_after = len(service.steps("began"))
+        second.send_signal(signal.SIGCONT)
+        _wait_at_work(service, second, third, fourth)
+        second.terminate()
+        third.terminate()
+        assert {it.wait(TIMEOUT_S) for it in (second, third)} == {0}, service.log
+        _wait_at_work(service, fourth)
     _assert_complete_and_in_order(service, sent)
+    if not batch_size:
+        _assert_no_stale_call(service, thawed=second, thawed_after=thawed_after)
     assert "missed" not in service.log
 
 
