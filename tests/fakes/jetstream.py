@@ -128,6 +128,8 @@ class FakeJetStream:
                 return {"streams": list(self.streams)}
             case ["CONSUMER", "LIST", _]:
                 return {"total": 0, "limit": 256}  # this fake has no consumers
+            case ["CONSUMER", "CREATE", *_]:
+                raise _ApiError(10026, "maximum consumers limit reached")
             case ["STREAM", "CREATE", name]:
                 if body.get("num_replicas", 1) > 1 and not self.is_cluster:
                     raise _ApiError(10074, "replicas > 1 not supported in non-clustered mode", 500)

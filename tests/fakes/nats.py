@@ -16,7 +16,7 @@ import trio
 from tests.fakes.faults import Script, one_millisecond
 from tests.fakes.jetstream import FENCE
 from tests.fakes.nats_server import FakeNatsServer
-from tests.fakes.nats_session import BAD_EVENT, FakeSession
+from tests.fakes.nats_session import BAD_EVENT, NO_LEADER, FakeSession
 from tests.fakes.stream_contents import StreamContents
 from tests.fakes.values import DATABASE
 from tests.fakes.virtual_time import unix_time
@@ -52,6 +52,8 @@ class FakeNats:
         """The faults of requests for stored messages, such as markers."""
         self.api_faults = Script()
         """The faults of all other requests to JetStream's API."""
+        self.leaderless = set()
+        """The names of the streams about which JetStream's API can't answer."""
         self.rejects = lambda _: False
         """Returns whether JetStream rejects an event's `Message`, with the error `rejection`."""
         self.rejection = BAD_EVENT
@@ -117,6 +119,8 @@ class FakeNats:
 
     def _fault_of(self, messages):
         *events, last = messages
+        if last.subject.startswith("$JS.API.") and last.subject.split(".")[-1] in self.leaderless:
+            return NO_LEADER
         if last.subject.startswith("$JS.API.STREAM.MSG.GET."):
             return self.read_faults()
         if last.subject.startswith("$JS.API."):

@@ -230,6 +230,15 @@ def test_views_without_records_are_reported_until_a_remedy_is_applied(shop, copy
     assert (copy.rows(), copy.stored_views(), copy.check()) == ([{"_id": 2}], views, ([], []))
 
 
+def test_a_record_does_not_cover_a_view_of_the_same_name_in_another_schema(shop):
+    shop.keep({"_id": 1})
+    shop.start(view_schema="reports")
+    shop.keep()
+    shop.db.execute("delete from mnc_view_plans where view_schema = 'analytics'")
+    (loss,) = shop.check().losses
+    assert loss.startswith('no sink keeps "analytics"."orders", because')
+
+
 def test_a_converting_view_without_a_record_gets_no_successor(shop):
     """Its rows are right, but it would never get a new column."""
     shop.db.execute("revoke trigger on orders from tenant")

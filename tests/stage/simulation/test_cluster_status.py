@@ -1,5 +1,7 @@
 """Each instance's status is true for the whole cluster, during and after outages and restarts."""
 
+from unittest.mock import AsyncMock
+
 import pytest
 import trio
 from tests.fakes.virtual_time import virtual_time
@@ -64,7 +66,7 @@ async def test_a_problem_of_another_instance_is_shown_no_later_than_its_report_a
 @pytest.mark.slow
 @virtual_time
 async def test_the_stored_report_stands_in_for_problems_that_an_instance_does_not_send(monkeypatch):
-    """Version 0.9.0 replies only with its collections."""
+    """Version 0.9.0 replies only with its collections, and a busy instance may not reply at all."""
     send = StatusExchange._send
 
     async def send_only_collections(exchange, subject, payload):
@@ -77,6 +79,9 @@ async def test_the_stored_report_stands_in_for_problems_that_an_instance_does_no
         await trio.sleep(85)
         (problem,) = await _problems(follower)
         assert problem.startswith("on mnc-")
+        monkeypatch.setattr(StatusExchange, "_send", AsyncMock())
+        await trio.sleep(_CACHED_S)
+        assert any(it.startswith("on mnc-") for it in await _problems(follower))
 
 
 @pytest.mark.slow

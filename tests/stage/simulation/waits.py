@@ -24,10 +24,12 @@ _BATCH_S = 2
 class SlowConsumer:
     """Takes all new messages as a batch, and acknowledges them two seconds later."""
 
-    def __init__(self, world, handle):
-        self._stream = world.stream
+    def __init__(self, stream, handle):
+        self._stream = stream
         self._handle = handle
         self.handled = []
+        self.silent = []
+        """The names of further consumers of the stream, which don't answer a listing."""
         self._done_seq = 0
 
     async def run(self):
@@ -61,21 +63,32 @@ class _SessionWithConsumer(FakeSession):
 
     async def request(self, subject, *arguments, **options):
         answer = await super().request(subject, *arguments, **options)
-        if ".CONSUMER.LIST." not in subject:
+        if not subject.endswith(".CONSUMER.LIST.cs"):
             return answer
-        page = {"total": 1, "limit": 256, "consumers": [self._consumer.info()]}
+        consumer = self._consumer
+        page = {
+            "total": 1,
+            "limit": 256,
+            "consumers": [consumer.info()],
+            "missing": consumer.silent,
+        }
         return SimpleNamespace(data=json.dumps(page).encode())
 
 
 @asynccontextmanager
-async def prepared_wait(world, *, names=None, handle=lambda _: None):
-    """Yield a `Wait` for `names`, and the consumer, which passes each message to `handle`."""
-    consumer = SlowConsumer(world, handle)
-    session = _SessionWithConsumer(world.nats, consumer)
-    mongo = FakeMongoConnection(world.checkpoints)
-    wait = Wait(settings=world.setup.settings, mongo=mongo, session=session, names=names)
+async def wait_beside_consumer(settings, server, checkpoints, *, names=None, handle=lambda _: None):
+    """Yield a `Wait` for `names`, and a consumer of `cs` that passes each message to `handle`."""
+    consumer = SlowConsumer(server.jetstream.streams["cs"], handle)
+    session = _SessionWithConsumer(server, consumer)
+    mongo = FakeMongoConnection(checkpoints)
+    wait = Wait(settings=settings, mongo=mongo, session=session, names=names)
     async with run_and_cancelling(session.run), run_and_cancelling(consumer.run):
         yield wait, consumer
+
+
+def prepared_wait(world, **options):
+    """Return `wait_beside_consumer` for a simulated cluster."""
+    return wait_beside_consumer(world.setup.settings, world.nats, world.checkpoints, **options)
 
 
 async def check_wait(world, *, timeout_s, stream_only=False):
