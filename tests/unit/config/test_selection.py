@@ -376,3 +376,14 @@ def test_lists_share_no_collection_that_one_of_them_excludes(one, other, is_shar
     lists = one.split(","), other.split(",")
     assert share_collections(*lists, home="shop") == is_shared
     assert share_collections(*reversed(lists), home="shop") == is_shared
+
+
+def test_the_expressions_that_discovery_stores_are_spelt_as_in_earlier_releases():
+    """Otherwise `mnc wait` takes a leader of another version for one with other globs."""
+    selection = Selections.of(["tenant_*"], home="shop").searched("shop")
+    assert selection.included == (r"(?s)^(?:tenant_.*)(?!.)",)
+    (excluded,) = selection.excluded
+    assert excluded == (
+        r"(?s)^(?:|(?:.*\.)?system\..*|enxcol_\..*|tmp\.agg_out\..*|tmp\.mr\..*|"
+        r"tmp[A-Za-z0-9]{5}\.(?:renameCollection|convertToCapped\..*|create|rename))(?!.)"
+    )
