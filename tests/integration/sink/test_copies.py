@@ -1,7 +1,9 @@
 """After an administrator has copied or moved the database, the views are right or reported."""
 
+import re
 import signal
 from contextlib import closing
+from unittest.mock import AsyncMock
 
 import psycopg
 import pytest
@@ -212,8 +214,30 @@ def test_a_dump_without_the_typed_rows_gets_them_again(shop, copy_of, left_out):
     assert copy.stored_views() == ["orders", "orders__tags"]
 
 
-@pytest.mark.parametrize("remedy", ["copy the rows", "drop the views"])
-def test_views_without_records_are_reported_until_a_remedy_is_applied(shop, copy_of, remedy):
+def _run_suggested_statement(shop, message):
+    shop.db.execute(re.search("`(.*)`", message)[1])
+
+
+def test_verify_finds_an_array_whose_typed_rows_a_dump_has_left_out(shop, copy_of):
+    """The comparison at the sink's start doesn't read those rows."""
+    shop.keep({"_id": 1, "tags": ["a"]})
+    copy = copy_of("--exclude-table-data=mnc_typed_orders__tags")
+    copy.keep()
+    (loss,) = copy.check().losses
+    _run_suggested_statement(copy, loss)
+    copy.keep()
+    assert (copy.rows("orders__tags"), copy.check().losses) == (shop.rows("orders__tags"), [])
+
+
+def _copy_records(postgres, original, copy):
+    (script,) = code_blocks(_PAGE, "If the views have no records")
+    postgres.shell(script.replace("sink.", "public."), OLD_URL=original.url, NEW_URL=copy.url)
+
+
+@pytest.mark.parametrize("remedy", ["copy the rows", "copy the missing rows", "drop the views"])
+def test_views_without_records_are_reported_until_a_remedy_is_applied(
+    shop, copy_of, postgres, remedy
+):
     long_name = "x" * 70
     shop.keep({"_id": 1, "tags": ["a"], long_name: [1]})
     views = shop.stored_views()
@@ -222,10 +246,12 @@ def test_views_without_records_are_reported_until_a_remedy_is_applied(shop, copy
         copy.keep({"_id": 2, "tags": ["b"], long_name: [2]})
     assert all(f'"analytics"."{it}"' in str(raised.value) for it in views)
     assert copy.check().losses == [str(raised.value)]
-    if remedy == "copy the rows":
-        copy_of("--data-only --table=mnc_view_plans --table=mnc_typed_states")
-    else:
+    if remedy == "copy the missing rows":
+        copy_of("--data-only --table=mnc_typed_states")
+    if remedy == "drop the views":
         copy.db.execute(f"drop view {', '.join(f'analytics.{it}' for it in views)}")
+    else:
+        _copy_records(postgres, shop, copy)
     copy.keep()
     assert (copy.rows(), copy.stored_views(), copy.check()) == ([{"_id": 2}], views, ([], []))
 
@@ -237,6 +263,22 @@ def test_a_record_does_not_cover_a_view_of_the_same_name_in_another_schema(shop)
     shop.db.execute("delete from mnc_view_plans where view_schema = 'analytics'")
     (loss,) = shop.check().losses
     assert loss.startswith('no sink keeps "analytics"."orders", because')
+
+
+def test_records_that_are_restored_beside_a_second_view_are_reported(shop, copy_of, postgres):
+    shop.keep({"_id": 1, "tags": ["a"]})
+    copy = copy_of("--schema-only")
+    with pytest.MonkeyPatch.context() as patch:  # like 0.9.0, which adds `orders_`
+        patch.setattr(keeper, "require_records", AsyncMock())
+        copy.keep({"_id": 2, "tags": ["b"]})
+    _copy_records(postgres, shop, copy)
+    with pytest.raises(SetupError, match="records two views") as raised:
+        copy.keep()
+    assert copy.check().losses == [str(raised.value)]
+    _run_suggested_statement(copy, str(raised.value))
+    copy.keep()
+    assert (copy.rows(), copy.check()) == ([{"_id": 2}], ([], []))
+    assert copy.stored_views() == ["orders", "orders__tags"]
 
 
 def test_a_converting_view_without_a_record_gets_no_successor(shop):
