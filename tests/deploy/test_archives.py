@@ -106,6 +106,8 @@ def test_the_wheel_runs_outside_the_checkout(wheel, tmp_path):
     command = (sys.executable, "-P", "-m", "mnc", "serve")
     connector = ConnectorProcess(settings, log_path=tmp_path / "log", command=command)
     try:
+        # The wheel has no bytecode, so this start compiles every module.
+        connector.wait_for_log("service.started", timeout_s=120)
         assert connector.get("/livez").json() == {"status": "alive"}
         assert connector.get("/status").json()["version"] == __version__
         assert connector.reasons()
