@@ -50,6 +50,7 @@ def test_a_release_that_is_never_scraped_fires_beside_a_healthy_one(values, tmp_
     evaluate([missing, healthy], tmp_path, rules)
 
 
+@pytest.mark.nightly
 def test_no_alert_of_a_release_fires_for_another_connector(tmp_path):
     """That includes a release that is uninstalled, whose targets vanish."""
     shop, rules = _installed(tmp_path, "production", "shop")
@@ -95,6 +96,7 @@ def test_a_working_sink_pages_nobody_if_it_is_not_scraped_or_has_a_long_name(tmp
     evaluate([alert_test(alert, *it[:2], "5m", it[2]) for it in cases], tmp_path, rules)
 
 
+@pytest.mark.nightly
 def test_dead_letters_are_announced_once_whatever_scrapes_are_missed(tmp_path):
     """Each case has the samples of `up` and of the counter. A gap begins in minute 30."""
     shop, rules = _installed(tmp_path, "production", "shop")

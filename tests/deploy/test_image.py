@@ -105,6 +105,7 @@ def test_the_image_has_the_runtime_packages_but_no_build_tools(engine):
     engine.run("python", "-c", "import mnc.encode._transcoder, mnc.telemetry.otel")
 
 
+@pytest.mark.nightly
 def test_a_new_container_on_the_same_volume_rejoins_as_the_same_cluster_member(
     engine, start, deploy
 ):
@@ -211,6 +212,7 @@ def test_the_health_check_fails_if_mnc_is_not_running(engine):
         engine.run(*_health_check(), options=[f"--env=HTTP_PORT={free_port()}"])
 
 
+@pytest.mark.nightly
 def test_a_container_needs_at_most_120_mb_plus_its_inflight_limit_during_a_nats_outage(
     start, deploy, start_own_mongod, nats_server
 ):

@@ -18,6 +18,7 @@ from tests.deploy.kubernetes import (
     serve_kubernetes,
 )
 from tests.deploy.manifests import INSTANCE_LABELS, rendered, the
+from tests.support.soak import variants
 from tests.support.waiting import wait_until
 
 from mnc import __version__
@@ -86,6 +87,7 @@ def test_kubernetes_accepts_the_manifests_and_creates_all_pods(source, others):
     assert not [volume for volume in volumes if "projected" in volume]
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 @pytest.mark.usefixtures("_kubernetes")
 def test_an_upgrade_repairs_a_failed_installation_and_a_refusal_stops_at_its_first_pod(
@@ -130,7 +132,7 @@ def test_kubernetes_accepts_every_value_of_the_chart_and_creates_all_pods():
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("_kubernetes")
-@pytest.mark.parametrize("reuses_values", [False, True])
+@pytest.mark.parametrize("reuses_values", [False, *variants(True)])
 def test_an_upgrade_from_the_last_release_and_its_rollback_keep_the_workloads(
     reuses_values, tmp_path
 ):
@@ -149,6 +151,7 @@ def test_an_upgrade_from_the_last_release_and_its_rollback_keep_the_workloads(
     assert _specs(namespace) == before
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 @pytest.mark.usefixtures("_kubernetes")
 def test_an_upgrade_without_the_values_fails_instead_of_watching_nothing(tmp_path):
@@ -160,6 +163,7 @@ def test_an_upgrade_without_the_values_fails_instead_of_watching_nothing(tmp_pat
     assert _specs(namespace) == before
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 @pytest.mark.usefixtures("_kubernetes")
 def test_a_dependency_can_be_upgraded_from_the_last_release_and_rolled_back(tmp_path):

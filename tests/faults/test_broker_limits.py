@@ -85,6 +85,7 @@ def test_a_crash_of_a_full_nats_server_causes_no_loss_or_duplicates(deploy, star
     assert consumer.bytes > _LIMIT_BYTES
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("kind", "replicas"),
     [

@@ -119,6 +119,7 @@ class _Production:
         }
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("rounds", [4, pytest.param(40, marks=SOAK)])
 def test_storage_and_memory_stay_bounded_while_collections_are_created_and_dropped(
     deploy, start_own_nats, tmp_path, rounds

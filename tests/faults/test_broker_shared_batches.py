@@ -193,6 +193,7 @@ def test_an_interrupted_batch_of_many_collections_stores_each_event_once(scene, 
     scene.deployment.finish(scene.events)
 
 
+@pytest.mark.nightly
 def test_a_competing_connector_causes_conflicts_only_for_the_collections_it_watches(scene):
     """One connector combines 30 collections in its batches, and a second also publishes 3 of them.
 

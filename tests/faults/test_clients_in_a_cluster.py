@@ -302,6 +302,7 @@ class Operator:
         self._stream.ask("STREAM.PURGE.cs", self._rng.choice(purges))
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("seed", seeds(1, soak=20))
 def test_client_libraries_report_every_loss_of_events_and_raise_no_false_alarm(
     seed, start_own_nats, consume
@@ -333,6 +334,7 @@ def test_client_libraries_report_every_loss_of_events_and_raise_no_false_alarm(
     assert {sink.language for sink in sinks if sink.losses} == {"python", "javascript", "go"}
 
 
+@pytest.mark.nightly
 def test_clients_fetch_large_payloads_while_new_object_store_replicas_catch_up(
     start_own_nats, consume
 ):

@@ -80,6 +80,7 @@ def test_a_deploy_that_starts_new_instances_first_keeps_the_raft_group(deploy, t
     deployment.finish(writer.events)
 
 
+@pytest.mark.nightly
 def test_a_rolling_restart_that_adds_a_collection_captures_its_first_writes(deploy, tmp_path):
     """The instances restart one by one with an additional collection in MONGO_WATCH_COLLECTIONS.
 
@@ -102,6 +103,7 @@ def test_a_rolling_restart_that_adds_a_collection_captures_its_first_writes(depl
     deployment.finish(writer.events + SIZE)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("before", "after"),
     [("orders,crm.leads", "shop.orders,leads"), *variants(("*s,crm.*s", "shop.*s,*s"))],

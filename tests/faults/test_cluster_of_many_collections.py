@@ -9,7 +9,7 @@ import pytest
 from tests.support.cluster import SIZE, Cluster
 from tests.support.released import LAST_RELEASE, released_version
 from tests.support.servers import FEW_OPEN_FILES
-from tests.support.soak import SOAK, note_measurement
+from tests.support.soak import SOAK, note_measurement, variants
 from tests.support.waiting import wait_until
 
 _PREFIX = "invoices_of_customer_"
@@ -43,6 +43,7 @@ def patient_http(monkeypatch):
     monkeypatch.setattr("tests.support.http_client.HTTP.timeout", 60)
 
 
+@pytest.mark.nightly
 @pytest.mark.usefixtures("patient_http")
 @pytest.mark.parametrize(
     ("count", "max_payload_bytes", "election_timeout_s"),
@@ -124,7 +125,7 @@ def test_a_cluster_with_many_collections_survives_failovers_and_a_wiped_disk(  #
     deployment.finish(writer.events + 2 * _WOKEN)
 
 
-@pytest.mark.parametrize("newcomer_is_older", [True, False])
+@pytest.mark.parametrize("newcomer_is_older", [True, *variants(False)])
 def test_raft_snapshots_are_compatible_between_mnc_versions(deploy, tmp_path, newcomer_is_older):
     """An instance with a wiped disk gets the Raft snapshot from a leader of the other release."""
     released = released_version(LAST_RELEASE)

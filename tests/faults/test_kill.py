@@ -36,6 +36,7 @@ def test_killing_the_connector_at_random_moments_causes_no_loss_or_duplicates(
     deployment.finish(writer.events)
 
 
+@pytest.mark.nightly
 def test_a_kill_during_the_startup_of_many_collections_causes_no_loss_or_duplicates(
     deploy, nats_server
 ):

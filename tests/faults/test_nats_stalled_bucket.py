@@ -56,6 +56,7 @@ def _stall(deploy, cluster, *, user):
     return connector
 
 
+@pytest.mark.nightly
 def test_mnc_repairs_a_stalled_kv_bucket_by_forcing_a_leader_election(deploy, start_own_nats):
     """nats-server can stop copying events into a busy bucket when replicas are added to it.
 

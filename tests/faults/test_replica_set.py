@@ -283,7 +283,9 @@ def cluster(tmp_path):
         pytest.param(1, [primary_killed], "primary", id="failover", marks=pytest.mark.sample),
         pytest.param(1, SAMPLE, "primary", id="several"),
         pytest.param(1, (*NODE_FAULTS, *LINK_FAULTS), "primary", id="all", marks=NIGHTLY),
-        pytest.param(1, (*READ_MEMBER_FAULTS, primary_killed), "secondary", id="secondary"),
+        pytest.param(
+            1, (*READ_MEMBER_FAULTS, primary_killed), "secondary", id="secondary", marks=NIGHTLY
+        ),
         *(
             pytest.param(2, [fault] * 20, "primary", id=fault.__name__, marks=SOAK)
             for fault in (*NODE_FAULTS, *LINK_FAULTS)
@@ -315,6 +317,7 @@ def test_replica_set_failures_cause_no_loss_or_duplicates(cluster, deploy, seed,
     assert b"rolled back" not in published
 
 
+@pytest.mark.nightly
 def test_a_snapshot_read_from_lagging_secondaries_publishes_no_stale_documents(cluster, deploy):
     """A stale document from a secondary would overwrite changes that were already published.
 
@@ -349,6 +352,7 @@ def test_a_snapshot_read_from_lagging_secondaries_publishes_no_stale_documents(c
 READING_ONE = "readPreference=secondary&readPreferenceTags=use:analytics"
 
 
+@pytest.mark.nightly
 def test_mnc_waits_if_the_only_member_that_matches_its_read_preference_lags(cluster, deploy):
     """`mnc` restarts on a secondary that hasn't yet replicated the last change that mnc published.
 
@@ -425,6 +429,7 @@ def test_pre_images_that_a_resynced_primary_lacks_are_read_from_other_members(
     images_stored(5)
 
 
+@pytest.mark.nightly
 def test_status_explains_latency_caused_by_slow_majority_replication(cluster, deploy):
     """Change streams return a write only after a majority of the replica set has replicated it.
 
@@ -447,6 +452,7 @@ def test_status_explains_latency_caused_by_slow_majority_replication(cluster, de
     cluster.come_back(lost)
 
 
+@pytest.mark.nightly
 def test_no_cursor_is_leaked_when_mnc_switches_between_replica_set_members(cluster, deploy):
     """When a member lacks an event's pre-image, mnc tries a change stream on the other members.
 
@@ -478,6 +484,7 @@ def test_no_cursor_is_leaked_when_mnc_switches_between_replica_set_members(clust
     wait_until(lambda: not open_cursors(), what="all cursors to be closed")
 
 
+@pytest.mark.nightly
 def test_a_lagging_secondary_is_only_a_warning_while_all_collections_are_paused(cluster, deploy):
     """`mnc` reads from the lagging secondary, but stays ready because the lag delays no event."""
     deployment = deploy(mongod=cluster, collections=("users",))

@@ -138,6 +138,7 @@ def test_a_running_snapshot_and_a_pause_survive_an_upgrade_and_a_rollback(deploy
     _assert_verified(deployment, tmp_path)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("seed", [0, *(pytest.param(it, marks=SOAK) for it in range(1, 10))])
 def test_verify_passes_for_several_streams_after_an_upgrade_and_a_rollback(
     deploy, start_own_nats, tmp_path, seed

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import nkeys
 import trustme
+from tests.support.waiting import HANG_S
 
 _UNLIMITED = -1
 _CONNECTING = dict.fromkeys(["subs", "data", "payload", "conn", "leaf"], _UNLIMITED)
@@ -79,7 +80,8 @@ class Certificates:
 
     def server_config(self, ca, *more):
         files = [f'cert_file: "{self.cert}"', f'key_file: "{self.key}"', f'ca_file: "{ca}"']
-        return f"tls {{ {', '.join([*files, *more])} }}\n"
+        patience = f"timeout: {HANG_S}"  # by default, a handshake may only take two seconds
+        return f"tls {{ {', '.join([*files, patience, *more])} }}\n"
 
 
 class Authority:

@@ -56,7 +56,7 @@ def full_stream(scene):
     change_stream(scene.nats.url, scene.deployment.stream, max_bytes=-1)
 
 
-@incident("stream_full", "the server", **_OUTAGE, has_notice=False, is_in_ci=True)
+@incident("stream_full", "the server", **_OUTAGE, has_notice=False)
 def full_server(scene):
     server = scene.start_nats(extra_config="jetstream: {max_file_store: 1MB}")
     scene.deploy(nats_server=server, NATS_NOTICES="false").start()
@@ -131,7 +131,7 @@ def no_nats_quorum(scene):
         servers.come_back(name)
 
 
-@incident("single_replica", "NATS_STREAM_REPLICAS=3", is_in_ci=True)
+@incident("single_replica", "NATS_STREAM_REPLICAS=3")
 def one_nats_server_started_late(scene):
     # The remedy reaches every stream that mnc made, even the bucket of a paused collection.
     servers = NatsCluster(scene.start_nats, late=["n3"])
@@ -170,7 +170,7 @@ def _without_a_nats_server(scene, fault, *, of_leader=False):
     servers.come_back(name)
 
 
-@incident("replica_offline", "2 of 3 replicas", is_in_ci=True)
+@incident("replica_offline", "2 of 3 replicas")
 def one_nats_server_stopped(scene):
     yield from _without_a_nats_server(scene, NatsCluster.stop)
 
@@ -216,7 +216,7 @@ def stream_deleted_during_a_pause(scene):
     assert json.loads(scene.run("dismiss", "users", "--json").stdout)["dismissed"] == "stream_lost"
 
 
-@incident("events_repeated", "mnc dismiss", is_in_ci=True)
+@incident("events_repeated", "mnc dismiss")
 def marker_purged_after_a_crash(scene):
     scene.deploy(CHECKPOINT_INTERVAL_S="8").start()
     scene.db.users.insert_one({})
@@ -688,7 +688,7 @@ def instance_exits_as_with_a_full_raft_disk(scene):
     scene.cluster.start(2)
 
 
-@incident("settings_differ", "MONGO_EXCLUDE_FIELDS", is_in_ci=True)
+@incident("settings_differ", "MONGO_EXCLUDE_FIELDS")
 def instances_with_different_settings(scene):
     own = {2: {"MONGO_EXCLUDE_FIELDS": ""}}
     scene.deploy(MONGO_EXCLUDE_FIELDS="ssn").start_cluster(own=own)
@@ -720,7 +720,7 @@ def overlapping_sections(scene):
     scene.restart()
 
 
-@incident("collection_missing", "usres", has_notice=False, is_in_ci=True)
+@incident("collection_missing", "usres", has_notice=False)
 def misspelt_collection(scene):
     scene.deploy(MONGO_WATCH_COLLECTIONS="users,usres").start()
     yield

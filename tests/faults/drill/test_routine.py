@@ -94,6 +94,7 @@ def test_a_rolling_restart_of_mongodb_fires_no_alert(scene):
             _write(scene)
 
 
+@pytest.mark.nightly
 def test_a_short_pause_and_a_running_snapshot_fire_no_alert(scene):
     """`mnc pause` and `mnc snapshot` are routine operations, so neither counts as a problem."""
     scene.deploy().start()
@@ -126,6 +127,7 @@ def test_normal_expiry_of_messages_fires_no_alert(scene):
         scene.start()
 
 
+@pytest.mark.nightly
 def test_the_backlog_of_a_nightly_consumer_fires_no_alert(scene):
     """An idle consumer's backlog fires no alert while the stream is far below its size limit.
 
@@ -167,6 +169,7 @@ def test_adding_and_removing_a_cluster_instance_fires_no_alert(scene):
         wait_until(lambda: "instance_silent" in scene.web_ui(), what="the missing instance")
 
 
+@pytest.mark.nightly
 def test_creating_and_dropping_collections_fires_no_alert(scene):
     """Five collections that match the watched glob `tenant_*` are created and dropped at once."""
     scene.deploy(MONGO_WATCH_COLLECTIONS="users,tenant_*").start()

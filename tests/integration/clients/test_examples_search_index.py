@@ -231,6 +231,7 @@ def _gateway(meilisearch, failures):
             server.shutdown()
 
 
+@pytest.mark.nightly
 def test_the_example_handles_very_wide_documents_gateway_errors_and_several_nats_urls(
     example, meilisearch, start_own_nats, tmp_path
 ):

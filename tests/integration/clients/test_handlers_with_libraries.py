@@ -101,6 +101,7 @@ def closed_destination():
         yield f"http://127.0.0.1:{reserved.getsockname()[1]}"
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     "language", [name for name in _LANGUAGES if os.environ.get("MNC_CLIENT", "") in ("", name)]
 )

@@ -61,6 +61,7 @@ def test_changes_use_the_mongodb_drivers_bson_types_with_both_import_and_require
         run_tool("node", "changes.cjs", loader, cwd=project)
 
 
+@pytest.mark.nightly
 def test_the_package_is_sound_for_every_kind_of_module_resolution(project, client_packages):
     run_tool("npx", "--no", "--", "publint", "--strict", client_packages["javascript"], cwd=project)
     options = ("--no-definitely-typed", client_packages["javascript"])
@@ -140,6 +141,7 @@ def test_a_bundle_has_the_drivers_bson_types(project, tmp_path, kind, driver, cl
     _run_from_elsewhere(bundle)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("driver", ["external", "absent"])
 @pytest.mark.parametrize("kind", _SUFFIXES)
 def test_rollup_bundles_a_vendored_client_without_plugins(project, tmp_path, kind, driver):
@@ -150,6 +152,7 @@ def test_rollup_bundles_a_vendored_client_without_plugins(project, tmp_path, kin
     _run_from_elsewhere(bundle)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("kind", "driver", "client"),
     [

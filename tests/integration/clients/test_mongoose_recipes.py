@@ -93,6 +93,7 @@ def shop(start_own_nats, deploy, project, tmp_path):
         yield _Shop(start_own_nats, deploy, project, tmp_path, cleanup)
 
 
+@pytest.mark.nightly
 def test_the_recipes_compile_in_strict_typescript(project):
     options = ("--strict", "--noEmit", "--skipLibCheck", "--allowImportingTsExtensions")
     target = ("--module", "nodenext", "--target", "es2022")
@@ -192,6 +193,7 @@ def test_each_write_is_attributed_to_its_own_author_or_to_nobody(shop):
     shop.assert_clean_exit()
 
 
+@pytest.mark.nightly
 def test_every_row_has_its_customers_current_name_despite_concurrent_handlers(shop):
     orders, customers, random = shop.db.orders, shop.db.customers, Random(0)
     shop.add_replica("join")

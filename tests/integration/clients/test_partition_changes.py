@@ -223,6 +223,7 @@ def _create_plain(stream, team, numbers):
         stream.ask(f"CONSUMER.CREATE.cs.{name}", {"stream_name": "cs", "config": config})
 
 
+@pytest.mark.nightly
 @pytest.mark.short_timers("watches", "problems")
 def test_the_check_and_the_service_name_whom_a_change_and_its_revert_affect(start_stream, serve):
     """The worker is stopped, so it can't notice the revert by itself."""
@@ -256,6 +257,7 @@ def test_the_check_and_the_service_name_whom_a_change_and_its_revert_affect(star
     worker.wait(sender.is_handled_by, "the messages from in between")
 
 
+@pytest.mark.nightly
 def test_a_running_worker_handles_no_successor_of_a_message_that_it_has_missed(start_stream, serve):
     """None of the messages in between reaches the worker, and the marker soon looks right again."""
     stream = start_stream(**_OUTBOX, **_subject("2:key"))
@@ -299,6 +301,7 @@ def test_a_revert_without_events_in_between_disturbs_no_worker(start_stream, ser
     assert not any("Mnc-Other-Partitions" in it.headers for it in stream.events())
 
 
+@pytest.mark.nightly
 def test_the_order_by_key_ends_only_after_a_warning(start_stream, serve):
     """A worker without partitions doesn't end, so it has to keep the order by itself."""
     stream = start_stream(**_OUTBOX, **_subject("2:customer"))
@@ -339,6 +342,7 @@ def _filters(stream, service):
     return config.get("filter_subjects") or [config["filter_subject"]]
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("shape", "between", "collection"),
     [

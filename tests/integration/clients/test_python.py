@@ -220,6 +220,7 @@ def test_concurrent_payload_reads_succeed_when_the_bucket_allows_only_two_consum
     assert _read_at_once(login(bucket_url, "reader"), references) == payloads
 
 
+@pytest.mark.nightly
 def test_mypy_finds_the_type_annotations_of_the_installed_package(tmp_path):
     """Type checkers ignore an installed module unless it is a package with py.typed."""
     site, project = tmp_path / "site", tmp_path / "project"

@@ -123,6 +123,7 @@ def test_check_reads_only_a_few_storage_blocks_of_a_large_stream(aged):
     assert reads.bytes < _FEW_BLOCKS
 
 
+@pytest.mark.nightly
 def test_dead_letters_are_listed_and_discarded_without_scanning_the_stream(own_aged):
     """`mnc dead-letters` must make nats-server read only a few blocks of a large stream.
 
@@ -148,6 +149,7 @@ def test_dead_letters_are_listed_and_discarded_without_scanning_the_stream(own_a
     assert [it["config"]["filter_subjects"] for it in listing["consumers"]] == [[">"]]
 
 
+@pytest.mark.nightly
 def test_the_oldest_remaining_event_is_found_without_a_scan_after_older_ones_are_removed(
     own_aged, tmp_path
 ):

@@ -12,6 +12,7 @@ from tests.support.forked import CONSTANTS, run_mnc
 from tests.support.jetstream import change_stream, read_messages
 from tests.support.released import LAST_RELEASE, released_version
 from tests.support.servers import failing
+from tests.support.soak import variants
 from tests.support.waiting import wait_until
 
 _REQUESTED = [{name: {"$exists": True}} for name in ("paused", "snapshotRequestedAt", "rewindTo")]
@@ -176,7 +177,7 @@ def _backfill(deployment, rate, *options, where='{"even": true}'):
     return deployment.run("snapshot", "users", "--where", where, rate, *options)
 
 
-@pytest.mark.parametrize("owner", [None, LAST_RELEASE])
+@pytest.mark.parametrize("owner", [None, *variants(LAST_RELEASE)])
 def test_the_same_query_with_another_rate_changes_only_the_rate(deploy, owner):
     """That holds before and after the snapshot begins, and during a rolling upgrade."""
     deployment, version = deploy(), released_version(owner) if owner else {}
@@ -261,6 +262,7 @@ def test_the_status_of_a_snapshot_says_that_it_waits_for_a_paused_collection(dep
     ]
 
 
+@pytest.mark.nightly
 @pytest.mark.short_timers("requests")
 def test_commands_accept_collection_names_that_contain_wildcard_characters(deploy, tmp_path):
     """A collection that is literally named `faq?` or `a*b` must not be mistaken for a glob.
@@ -293,6 +295,7 @@ def test_commands_accept_collection_names_that_contain_wildcard_characters(deplo
         assert "'a*' is a glob" in done.stderr
 
 
+@pytest.mark.nightly
 def test_a_rewind_to_1970_publishes_the_whole_oplog(deploy, start_own_mongod):
     """Scripts write "since the beginning" as the Unix epoch, in UTC or in local time."""
     deployment = deploy(mongod=start_own_mongod())
@@ -441,6 +444,7 @@ def test_retry_republishes_dead_letters_with_long_document_ids(deploy):
     )
 
 
+@pytest.mark.nightly
 def test_thousands_of_dead_letters_are_retried_with_a_single_snapshot_request(deploy):
     """`mnc dead-letters retry` republishes documents by requesting a snapshot of just their ids.
 

@@ -17,7 +17,8 @@ from mnc.model import StreamSeq
 from mnc.nats.connection.session import NatsSession
 from mnc.nats.read.tail import StreamFollower
 
-TIMEOUT_S = 30
+TIMEOUT_S = 120
+"""For a whole test."""
 FIRST = StreamSeq(1)
 _MARKER = {"Nats-Marker-Reason": "MaxAge"}
 

@@ -55,6 +55,7 @@ def test_position_markers_are_renewed_so_that_nats_reads_little_of_a_large_strea
         _use_quiet_collections(aged)
 
 
+@pytest.mark.nightly
 def test_markers_at_the_start_of_a_large_stream_cause_no_scan(mongod, tmp_path):
     """The stream grew while mnc was stopped, so its markers are far behind.
 

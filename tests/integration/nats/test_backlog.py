@@ -10,6 +10,7 @@ from tests.support.jetstream import ask_jetstream, create_stream, publish_messag
 from tests.support.leaf_node import LeafNode
 from tests.support.nats_reader import Connection
 from tests.support.servers import OLD_SERVERS, login
+from tests.support.soak import variants
 
 from mnc.config import NatsSecurity
 from mnc.model import StreamSeq
@@ -87,7 +88,8 @@ def _selected(stored, filters, start=1):
 
 
 @pytest.mark.parametrize(
-    ("seed", "version"), [(0, None), (1, None), (2, None), (3, OLD_SERVERS[0]), (4, OLD_SERVERS[1])]
+    ("seed", "version"),
+    [(0, None), (3, OLD_SERVERS[0]), *variants((1, None), (2, None), (4, OLD_SERVERS[1]))],
 )
 async def test_a_stream_follower_returns_every_message_that_matches_its_filters(
     nursery, start_own_nats, seed, version

@@ -222,6 +222,7 @@ def test_the_documented_permissions_suffice_to_maintain_a_key_value_bucket(serve
     _assert_nothing_was_denied(server, but=[_LISTING])
 
 
+@pytest.mark.nightly
 def test_the_documented_permissions_suffice_to_run_a_cluster(server, deploy, tmp_path):
     """Three mnc instances form a cluster and fail over with only the manual's NATS permissions.
 

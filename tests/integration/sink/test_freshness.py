@@ -81,6 +81,7 @@ def cluster(tmp_path_factory):
     cluster.kill()
 
 
+@pytest.mark.nightly
 @pytest.mark.own_topology
 def test_a_table_reported_as_up_to_date_has_the_changes_from_every_shard(cluster, make_world):
     """The Postgres sink records up to which time in MongoDB a table is current.
@@ -123,6 +124,7 @@ def test_a_table_is_not_reported_as_up_to_date_while_its_collection_has_a_dead_l
     assert not _is_current(world, "users", moment)
 
 
+@pytest.mark.nightly
 def test_a_table_stays_up_to_date_after_a_delete_that_lacked_its_pre_image(make_world):
     """The delete has no tenant in its subject, but the sink reads the events of all tenants."""
     world = make_world(
@@ -209,6 +211,7 @@ def test_a_freshness_time_received_during_a_reload_applies_when_the_reload_finis
     assert claims.advance(Progress("15@1", complete=True)).source_until == before
 
 
+@pytest.mark.nightly
 def test_a_table_is_not_current_once_its_collection_has_another_stream(
     make_world, start_own_nats, tmp_path
 ):

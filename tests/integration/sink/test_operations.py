@@ -60,6 +60,7 @@ def test_a_problem_with_one_table_does_not_stop_the_other_tables(make_world):
     assert "waiting for Postgres" not in sink.said
 
 
+@pytest.mark.nightly
 def test_an_idle_table_is_refilled_after_a_truncate_and_fails_over_from_a_frozen_sink(make_world):
     """The Postgres sink recovers from two faults even though no new events arrive.
 

@@ -309,6 +309,7 @@ class _Shell:
         return None
 
 
+@pytest.mark.nightly
 @pytest.mark.short_timers("freshness")
 def test_the_manuals_commands_for_reporting_monitoring_and_nightly_verification_work(
     make_world, start_process

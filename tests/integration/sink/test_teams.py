@@ -65,6 +65,7 @@ class _Shop:
             wait_until(lambda has=has: has(key), timeout_s=90, what=name)
 
 
+@pytest.mark.nightly
 def test_a_mailer_an_audit_log_a_bucket_a_table_and_a_backfill_coexist(
     make_world, start_own_nats, tmp_path
 ):

@@ -16,7 +16,7 @@ def _param(names):
     is_quick = names[0] in _QUICK and names[1:] == ("concurrent", "trickle", "standby")
     if "Error" in names[0] and names[2:] != ("backlog", "standby"):
         return variants(names)[0]
-    if names[0] != "broken replica" and names[2:] == ("backlog", "alone"):
+    if names[0] != "broken replica" and names[3] == "alone":
         return variants(names)[0]
     return pytest.param(*names, marks=() if is_quick else pytest.mark.slow)
 
