@@ -46,7 +46,7 @@ def test_each_transport_publishes_and_reconnects(
     deploy, start_own_nats, tmp_path, python_path, scheme
 ):
     authority, websocket_port = Authority(tmp_path / "authority"), free_port()
-    tls = authority.issue("127.0.0.1").server_config(authority.path, "timeout: 30")
+    tls = authority.issue("127.0.0.1").server_config(authority.path)
     of_websocket = tls if scheme == "wss" else "no_tls: true"
     config = f"""
         {tls if scheme == "tls" else ""}

@@ -64,7 +64,7 @@ def server(tmp_path_factory):
     """Run a server on which TLS and a login are optional; yield the table's placeholders."""
     folder, key = tmp_path_factory.mktemp("settings"), UserKey()
     authority, ws_port, http_port = Authority(folder / "authority"), free_port(), free_port()
-    tls = authority.issue("localhost").server_config(authority.path, "timeout: 30")
+    tls = authority.issue("localhost").server_config(authority.path)
     (folder / "seed").write_text(key.seed)
     config = f"""
         {tls}
