@@ -35,7 +35,8 @@ def _examples():
     for page in [ROOT / "README.md", *sorted(ROOT.glob("docs/*.md"))]:
         texts = re.findall(r"```toml\n(.*?)```", page.read_text(), re.DOTALL)
         for number, text in enumerate(texts):
-            yield pytest.param(text, id=f"{page.stem}-{number}")
+            if not text.startswith("[tool."):  # that is a pyproject.toml
+                yield pytest.param(text, id=f"{page.stem}-{number}")
 
 
 def _shown(environ):
