@@ -27,12 +27,12 @@ jobs:
         command:
           - .scripts/check --no-tests
           - .scripts/test --times
-          - .scripts/test --slow --times -n 7 --part 1/6
-          - .scripts/test --slow --times -n 7 --part 2/6
-          - .scripts/test --slow --times -n 7 --part 3/6
-          - .scripts/test --slow --times -n 7 --part 4/6
-          - .scripts/test --slow --times -n 7 --part 5/6
-          - .scripts/test --slow --times -n 7 --part 6/6
+          - .scripts/test --slow --times --part 1/6
+          - .scripts/test --slow --times --part 2/6
+          - .scripts/test --slow --times --part 3/6
+          - .scripts/test --slow --times --part 4/6
+          - .scripts/test --slow --times --part 5/6
+          - .scripts/test --slow --times --part 6/6
           - .scripts/compatibility
           - .scripts/sanitize test -n 2
           - .ci/test_on --sample mongodb 6.0

@@ -66,6 +66,7 @@ def test_a_lost_nats_quorum_is_reported_and_loses_no_event(deploy, start_own_nat
     assert len(connector.log("service.started")) == 1
 
 
+@pytest.mark.nightly
 def test_moving_the_stream_to_another_node_is_not_reported_as_a_full_disk(deploy, start_own_nats):
     """NATS can drop messages while a stream moves between nodes, and mnc must resend them.
 

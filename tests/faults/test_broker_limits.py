@@ -175,6 +175,7 @@ def test_publishing_resumes_after_an_atomic_batch_failed_on_a_full_server(deploy
     assert report.is_exact, report
 
 
+@pytest.mark.nightly
 def test_an_outage_longer_than_the_stream_retention_causes_no_duplicates(deploy, start_own_nats):
     """All messages expire during the outage, so mnc resumes from its checkpoints in MongoDB.
 

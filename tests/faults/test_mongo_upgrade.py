@@ -19,6 +19,7 @@ def cluster(tmp_path):
         yield nodes
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("seed", "rounds"), [(1, 1), *(pytest.param(seed, 20, marks=SOAK) for seed in range(2, 7))]
 )
@@ -52,6 +53,7 @@ def test_rolling_upgrades_of_mongodb_cause_no_loss_or_duplicates(cluster, deploy
     assert {token[18:22] for token in tokens} == {"2B02", "2B04"}
 
 
+@pytest.mark.nightly
 @skipped_on_mongos("the user can't read the oplog")
 @pytest.mark.parametrize("is_behind", [False, True])
 def test_a_downgrade_to_mongodb_7_skips_changes_only_if_a_bulk_insert_was_unread(

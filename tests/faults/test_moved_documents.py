@@ -209,6 +209,7 @@ async def test_a_bulk_lookup_does_not_confuse_documents_with_the_same_id(cluster
     assert reading.lookups[:2] == [BULK, SERVER]
 
 
+@pytest.mark.nightly
 def test_moves_between_shards_are_captured_through_a_load_balancer(cluster, deploy):
     """A load balancer alternates mnc's connections between two mongos routers.
 
@@ -261,6 +262,7 @@ def test_the_pipeline_and_excluded_fields_apply_to_documents_that_changed_shards
     assert operations(wait_published(deployment, 6)[4:]) == ["delete", "delete"]
 
 
+@pytest.mark.nightly
 def test_moved_documents_are_published_even_if_the_pipeline_output_exceeds_16_mib(
     cluster, deploy, start_own_nats
 ):
@@ -316,6 +318,7 @@ def test_a_delete_event_from_a_dropped_database_does_not_stop_capture(cluster, d
     wait_until(lambda: stored() == {("delete", "1"), ("insert", "2")}, what="both events")
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("options", [{"viewOn": "former"}, {"timeseries": {"timeField": "at"}}])
 def test_pending_events_are_published_after_a_view_replaces_a_sharded_collection(
     cluster, deploy, options
@@ -346,6 +349,7 @@ def test_a_snapshot_logs_that_two_shards_have_documents_with_the_same_id(cluster
     assert "have the same _id" in line["reason"]
 
 
+@pytest.mark.nightly
 def test_a_consumer_ends_up_with_all_documents_after_move_primary(cluster, deploy):
     """`movePrimary` moves a database to another shard, which MongoDB may report as a drop.
 
@@ -421,6 +425,7 @@ def test_renaming_a_sharded_collection_triggers_only_one_snapshot(cluster, deplo
     assert after_rename().count("snapshotBegin") == 1
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(("seed", "rounds"), [(1, 3), pytest.param(2, 20, marks=SOAK)])
 def test_the_stream_and_the_kv_bucket_match_the_collection_after_moves_and_crashes(
     cluster, deploy, tmp_path, seed, rounds

@@ -109,6 +109,7 @@ def test_random_faults_cause_no_loss_or_duplicates_on_nats_without_atomic_batche
         deployment.finish(writer.events)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("rounds", [2, pytest.param(20, marks=SOAK)])
 def test_leader_failures_in_a_cluster_of_old_nats_servers_cause_no_loss_or_duplicates(
     deploy, start_own_nats, rounds
@@ -141,6 +142,7 @@ def test_leader_failures_in_a_cluster_of_old_nats_servers_cause_no_loss_or_dupli
     deployment.finish(writer.events)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("version", _FAULTY)
 def test_mnc_resumes_after_a_nats_upgrade_and_uses_atomic_batches_a_day_later(
     deploy, start_own_nats, version

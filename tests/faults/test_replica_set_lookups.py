@@ -267,6 +267,7 @@ def _has_waiting_query(cluster, name, collection):
         return any(member.admin.aggregate([{"$currentOp": {}}, {"$match": waiting}]))
 
 
+@pytest.mark.nightly
 async def test_a_document_lookup_that_fails_over_to_a_lagging_member_waits_for_replication(
     cluster, client, monkeypatch
 ):

@@ -4,6 +4,7 @@ import json
 import time
 from datetime import UTC, datetime
 
+import pytest
 from tests.support.cluster import Cluster
 from tests.support.jetstream import last_of_subject, read_messages
 from tests.support.waiting import wait_until
@@ -38,6 +39,7 @@ def _kill_first_to_log(cluster, event):
     cluster.start(owner)
 
 
+@pytest.mark.nightly
 def test_a_rewind_and_a_pause_survive_a_crash_of_the_publishing_instance(deploy, tmp_path):
     """`mnc rewind` still replays each change once and in order, and `mnc pause` stays in effect."""
     deployment = deploy(collections=("users",))

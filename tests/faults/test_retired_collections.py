@@ -70,6 +70,7 @@ def test_a_stale_leader_causes_no_duplicates_after_dropped_collections_are_clean
     deployment.finish(events)
 
 
+@pytest.mark.nightly
 def test_a_dropped_collection_keeps_its_warnings_and_accepts_commands_after_cleanup(
     deploy, tmp_path
 ):
@@ -121,6 +122,7 @@ def test_a_dropped_collection_keeps_its_warnings_and_accepts_commands_after_clea
     wait_until(lambda: _inserted(deployment) == ["old", "new"], timeout_s=60, what="the new event")
 
 
+@pytest.mark.nightly
 def test_commands_reject_a_misspelt_collection_but_accept_a_dropped_one(deploy, tmp_path):
     """Commands distinguish a dropped collection from a name that never existed.
 
@@ -158,6 +160,7 @@ def _inserted(deployment):
     return [it.removeprefix(prefix) for it in subjects if it.startswith(prefix)]
 
 
+@pytest.mark.nightly
 def test_the_kv_bucket_of_a_dropped_collection_is_emptied_and_refilled_on_recreation(deploy):
     """The KV bucket that mirrors a collection must follow a drop that happened while mnc was down.
 

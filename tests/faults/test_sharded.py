@@ -107,6 +107,7 @@ def test_a_hidden_shard_key_stops_its_collection_and_reaches_no_message(cluster,
     assert (checked.returncode, "users: the settings hide email" in checked.stdout) == (1, True)
 
 
+@pytest.mark.nightly
 def test_check_reports_an_idle_shard_that_delays_events(cluster, deploy):
     """A mongos holds events back until every shard has advanced, which makes mnc look slow.
 
@@ -161,6 +162,7 @@ def test_a_frozen_shard_makes_the_instance_not_ready(cluster, deploy):
     deployment.finish(writer.events)
 
 
+@pytest.mark.nightly
 def test_an_idle_collection_resumes_after_the_shard_with_its_last_event_is_removed(
     own_cluster, deploy
 ):
@@ -188,6 +190,7 @@ def test_an_idle_collection_resumes_after_the_shard_with_its_last_event_is_remov
     _wait_stored(deployment, 7, 1, 2, 8)
 
 
+@pytest.mark.nightly
 async def test_an_open_change_stream_delivers_all_pending_updates_of_a_removed_shard(
     own_cluster, deploy
 ):
@@ -219,6 +222,7 @@ async def test_an_open_change_stream_delivers_all_pending_updates_of_a_removed_s
     assert [change["documentKey"]["_id"] for change in found] == [*range(600)]
 
 
+@pytest.mark.nightly
 @skipped_on_mongos("the test would only repeat itself, because it starts its own cluster")
 async def test_a_bulk_lookup_that_fails_while_a_shard_is_removed_skips_no_event(
     own_cluster, deploy
@@ -264,6 +268,7 @@ async def test_a_bulk_lookup_that_fails_while_a_shard_is_removed_skips_no_event(
     assert documents == [{"_id": number, "seen": True} for number in range(len(documents))]
 
 
+@pytest.mark.nightly
 async def test_a_failed_document_lookup_after_a_shard_removal_raises_position_lost(
     cluster, deploy, monkeypatch
 ):
@@ -299,6 +304,7 @@ async def test_a_failed_document_lookup_after_a_shard_removal_raises_position_lo
     await connection.close()
 
 
+@pytest.mark.nightly
 def test_a_shard_removal_is_detected_from_the_config_changelog(cluster, deploy):
     """Before MongoDB 8.0, change streams don't report a removal, so mnc reads the changelog.
 

@@ -82,6 +82,7 @@ class _Shop:
         }
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     "seed", [0, *(pytest.param(it, marks=pytest.mark.soak) for it in range(1, 6))]
 )

@@ -46,6 +46,7 @@ def start(world, mongod, start_process):
     return start_program
 
 
+@pytest.mark.nightly
 def test_mnc_and_the_postgres_sink_work_when_dns_lookups_take_five_seconds(world, start):
     world.users.insert_one({})
     port = free_port()

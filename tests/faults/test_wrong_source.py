@@ -33,6 +33,7 @@ def _insert(server, deployment, number):
         client[deployment.database]["users"].insert_one({"_id": number})
 
 
+@pytest.mark.nightly
 def test_a_replica_set_that_becomes_a_shard_stops_the_connector_without_a_loss(
     deploy, start, tmp_path
 ):

@@ -41,8 +41,8 @@ _NAMES = sorted(it.name for it in FIXTURES.iterdir())
 
 _RELEASES = sorted((name for name in _NAMES if name[0].isdigit()), key=Version)
 
-_BETWEEN = _RELEASES[1:-1]
-"""The releases after the first and before the last."""
+_FOR_EACH_CHANGE = (_RELEASES[0], _RELEASES[-1], "reported-rename", "typed-versions")
+"""The first and the last release, and the newest forms. The other fixtures run nightly."""
 
 _OPERATIONS = {"i": "insert", "u": "update", "d": "delete"}
 _EXPECTED = {"consumer_stopped", "consumer_cut_off", "collection_missing"}
@@ -60,7 +60,9 @@ def test_the_last_release_has_a_fixture():
     assert LAST_RELEASE in read_description(FIXTURES / _RELEASES[-1])["command"].split()
 
 
-@pytest.mark.parametrize("name", [*sorted({*_NAMES} - {*_BETWEEN}), *variants(*_BETWEEN)])
+@pytest.mark.parametrize(
+    "name", [it if it in _FOR_EACH_CHANGE else variants(it)[0] for it in _NAMES]
+)
 def test_an_installation_continues_from_what_an_earlier_version_stored(name, tmp_path, postgres):
     """No change is lost or published twice, and all unfinished work is completed."""
     fixture = FIXTURES / name

@@ -271,6 +271,7 @@ class _Shop:
         }
 
 
+@pytest.mark.nightly
 @pytest.mark.short_timers("watches", "requests")
 @pytest.mark.parametrize(
     ("has_tenants", "seed", "repeats"),

@@ -144,6 +144,7 @@ def test_a_restart_of_a_stopped_worker_does_not_wait_for_a_changes_retry(deploy)
     assert "skip 1" in _run(deployment, "restart", "mailer", "--from", "now", "-y")
 
 
+@pytest.mark.nightly
 def test_a_restart_counts_the_unhandled_changes_of_the_slowest_partition(deploy):
     """Otherwise it would announce fewer skipped changes than the worker loses."""
     deployment = deploy(collections=("users",), **_partitions(2))
@@ -196,6 +197,7 @@ main()
 """
 
 
+@pytest.mark.nightly
 def test_a_restart_takes_its_times_from_the_servers_clock(deploy):
     """A start in the stream's future would skip the backlog."""
     deployment = deploy(collections=("users",))
@@ -237,6 +239,7 @@ def test_restarting_a_worker_keeps_its_consumer_if_the_nats_user_may_not_recreat
     assert "\tmailer\tusers\tnot running\t3\t" in _run(deployment)
 
 
+@pytest.mark.nightly
 @pytest.mark.one_partition
 def test_a_worker_that_cannot_be_repartitioned_gets_its_changes_by_a_restart_and_a_rewind(deploy):
     """If `mnc workers repartition` fails, the suggested remedy delivers the unhandled changes.
@@ -270,6 +273,7 @@ def test_a_worker_that_cannot_be_repartitioned_gets_its_changes_by_a_restart_and
         worker.wait_for(["old subject", "new subject"])
 
 
+@pytest.mark.nightly
 def test_a_release_can_add_a_collection_and_be_rolled_back_without_losing_the_backlog(deploy):
     deployment = deploy(collections=("users", "refunds"), **_partitions(2))
     connector = deployment.start_ready()

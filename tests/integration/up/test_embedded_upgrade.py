@@ -37,6 +37,7 @@ def _use(release, monkeypatch):
     monkeypatch.setenv("PATH", str(install(release) / "bin"))
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("release", ["7.0", "8.0"])
 def test_an_interrupted_mongodb_upgrade_is_completed_at_the_next_start(
     release, old_data, monkeypatch, capsys
@@ -65,6 +66,7 @@ def test_an_interrupted_mongodb_upgrade_is_completed_at_the_next_start(
     assert "to 8.0; an earlier version" in capsys.readouterr().err
 
 
+@pytest.mark.nightly
 def test_data_stays_intact_if_the_intermediate_mongodb_version_cannot_be_installed(
     old_data, monkeypatch
 ):

@@ -304,6 +304,7 @@ def test_the_manuals_steps_for_ci_cache_and_prepare_mongodb(project):
     assert (project / cache["with"]["path"]).samefile(install().parent)
 
 
+@pytest.mark.nightly
 def test_the_manuals_go_fixture_runs_the_command(project):
     (fixture,) = code_blocks("testing.md", "Go and other languages")
     (project / "go.mod").write_text("module service\n\ngo 1.22\n")
