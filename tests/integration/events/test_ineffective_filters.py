@@ -14,12 +14,7 @@ def test_commands_report_a_pipeline_that_matches_no_document(deploy):
     `mnc check`, `mnc preview` and `mnc verify` each point out that the pipeline filters them out.
     """
     pipeline = json.dumps([{"$match": {"fullDocument.status": "paid"}}])
-    deployment = deploy(
-        collections=["users"],
-        MONGO_PIPELINE=pipeline,
-        MONGO_SNAPSHOT="initial",
-        MONGO_WATCH_OPERATIONS="insert",  # with deletes, any $match on a field is reported
-    )
+    deployment = deploy(collections=["users"], MONGO_PIPELINE=pipeline, MONGO_SNAPSHOT="initial")
     deployment.db.users.insert_many({"_id": it, "status": "Paid"} for it in range(20))
     deployment.start_ready()
     assert "filters out every sampled document of users" in deployment.run("check").stdout
@@ -28,7 +23,9 @@ def test_commands_report_a_pipeline_that_matches_no_document(deploy):
     assert (verified.returncode, "leaves out 20 of 20" in verified.stderr) == (0, True)
 
     deployment.db.users.insert_one({"_id": 20, "status": "paid"})
-    assert "MONGO_PIPELINE" not in deployment.run("check").stdout
+    checked = deployment.run("check").stdout
+    assert "filters out every sampled document" not in checked
+    assert "consumers keep a document that is deleted" in checked
     assert ".users.read.20" in deployment.run("preview").stdout
     verified = deployment.run("verify")
     assert verified.returncode == 0
