@@ -130,6 +130,7 @@ def test_kubernetes_accepts_every_value_of_the_chart_and_creates_all_pods():
     output_of("kubectl", "get", namespace, f"pod/{pod}", sink)
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 @pytest.mark.usefixtures("_kubernetes")
 @pytest.mark.parametrize("reuses_values", [False, *variants(True)])

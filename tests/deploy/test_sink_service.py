@@ -169,6 +169,7 @@ def _assert_alerts_match(metrics):
         assert re.search(rf"^{name}\{{.*{matcher}", metrics, re.MULTILINE)
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_the_installed_sink_service_replicates_into_a_postgres_table(tmp_path, sink_servers):

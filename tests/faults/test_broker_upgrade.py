@@ -13,6 +13,7 @@ _WINDOW_S = 120
 """nats-server's default. For this long, old versions treat a rejected message as a duplicate."""
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("versions", "rounds"),
     [

@@ -357,6 +357,7 @@ def test_clients_fetch_large_payloads_while_new_object_store_replicas_catch_up(
     consumers.run().expect("document", documents)
 
 
+@pytest.mark.nightly
 def test_clients_read_from_the_nats_node_that_leads_the_stream(start_own_nats, consume):
     """A NATS node with a lagging replica would stall a client library, or make events look lost.
 

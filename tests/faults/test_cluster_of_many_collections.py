@@ -125,6 +125,7 @@ def test_a_cluster_with_many_collections_survives_failovers_and_a_wiped_disk(  #
     deployment.finish(writer.events + 2 * _WOKEN)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("newcomer_is_older", [True, *variants(False)])
 def test_raft_snapshots_are_compatible_between_mnc_versions(deploy, tmp_path, newcomer_is_older):
     """An instance with a wiped disk gets the Raft snapshot from a leader of the other release."""

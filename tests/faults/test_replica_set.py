@@ -262,13 +262,6 @@ READ_MEMBER_FAULTS = (
     primary_out_of_reach,
     secondaries_lack_history,
 )
-SAMPLE = (
-    primary_frozen_until_noticed,
-    write_rolled_back,
-    majority_lost,
-    majority_behind,
-    link_disturbed,
-)
 
 
 @pytest.fixture
@@ -281,7 +274,6 @@ def cluster(tmp_path):
     ("seed", "rounds", "reading"),
     [
         pytest.param(1, [primary_killed], "primary", id="failover", marks=pytest.mark.sample),
-        pytest.param(1, SAMPLE, "primary", id="several"),
         pytest.param(1, (*NODE_FAULTS, *LINK_FAULTS), "primary", id="all", marks=NIGHTLY),
         pytest.param(
             1, (*READ_MEMBER_FAULTS, primary_killed), "secondary", id="secondary", marks=NIGHTLY
@@ -378,6 +370,7 @@ def test_mnc_waits_if_the_only_member_that_matches_its_read_preference_lags(clus
     assert not connector.log("lane.failed")
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("images", "is_synced_before"),
     [("whenAvailable", True), *variants(("required", False), ("whenAvailable", False))],

@@ -229,6 +229,7 @@ def _flush_and_count_rollbacks(cluster, name):
         return member.admin.command("replSetGetRBID")["rbid"]
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("seed", seeds(1, soak=20))
 async def test_bulk_lookups_produce_the_same_events_as_mongodbs_update_lookup(
     cluster, client, seed

@@ -119,6 +119,7 @@ def _make(url, stream, subject, **config):
     assert "error" not in answer, answer
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("language", ["python", "javascript", "go"])
 def test_the_key_value_example_stays_in_sync_after_a_nats_restart_and_a_recreated_bucket(
     language, start_own_nats, tmp_path

@@ -162,6 +162,7 @@ def test_the_bucket_example_and_the_postgres_sink_work_beside_the_default_payloa
     assert copied == {"1": json.loads(to_plain_json(deployment.db["users"].find_one()))}
 
 
+@pytest.mark.nightly
 def test_the_postgres_sink_keeps_a_table_equal_to_the_collection(deploy, start_own_nats, table):
     """No change is applied twice, despite kills, a rename, snapshots, a purge and a drop."""
     nats = start_own_nats()

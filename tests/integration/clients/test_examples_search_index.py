@@ -123,6 +123,7 @@ def test_the_example_compiles_with_generated_types(settings, example, monkeypatc
     run_tool("npm", "run", "check", cwd=example)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("settings", "to_json"),
     [(_SETTINGS, json_util.dumps), *variants((_PLAIN, to_plain_json))],

@@ -131,6 +131,7 @@ def _follow_advice(deployment, services):
         each.add_replica()
 
 
+@pytest.mark.nightly
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(
     ("seed", "instances"), [(0, 1), *variants(*((it, 1) for it in range(1, 10)), (10, 3), (11, 3))]

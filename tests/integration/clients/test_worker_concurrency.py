@@ -138,6 +138,7 @@ def test_changes_stay_in_order_when_a_worker_replica_is_stopped_killed_or_frozen
         assert not each.steps(key="SIGSTOP", operation="replace", pid=holder.pid), each.name
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     "options", [_BATCHES, *variants(_PARALLEL)], ids=["batches", "concurrency"]
 )

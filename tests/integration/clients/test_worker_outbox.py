@@ -163,6 +163,7 @@ def test_a_partition_with_a_hanging_call_stays_so_that_its_other_keys_continue(
     services.expect(range(30))
 
 
+@pytest.mark.nightly
 def test_a_third_replica_gets_one_of_four_partitions(start_stream, serve):
     """The others have two each, which is no more than their share, rounded up."""
     stream = start_stream(**_OUTBOX, **_subject(4))
@@ -183,6 +184,7 @@ def test_a_third_replica_gets_one_of_four_partitions(start_stream, serve):
         _assert_complete_and_in_order(each, sent)
 
 
+@pytest.mark.nightly
 @pytest.mark.timeout(400)
 def test_a_running_outbox_gets_partitions_and_then_another_number_of_them(
     start_stream, serve, worker_programs

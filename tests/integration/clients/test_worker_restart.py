@@ -112,6 +112,7 @@ def _assert_no_overlap(steps):
             assert running.pop(step["key"], None) == call, step
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("seed", seeds(1, soak=20))
 @pytest.mark.parametrize(
     ("settings", "concurrency"), [(_PARTITIONS, 4), *variants((_PARTITIONS, 1), ({}, 4), ({}, 1))]

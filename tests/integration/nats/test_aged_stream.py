@@ -33,6 +33,7 @@ def _use_quiet_collections(aged):
     aged.stop()
 
 
+@pytest.mark.nightly
 def test_position_markers_are_renewed_so_that_nats_reads_little_of_a_large_stream(mongod, tmp_path):
     """`mnc` rewrites the markers of idle and paused collections to keep them near the stream's end.
 

@@ -413,6 +413,7 @@ def test_reaching_the_max_streams_limit_of_the_account_is_reported(deploy, start
     assert "KV_users" in run_check(deployment.settings, "--json").text("NATS", "stream count")
 
 
+@pytest.mark.nightly
 def test_the_documented_erasure_commands_remove_one_document_from_nats(deploy, start_own_nats):
     """The document's events, large payloads and dead letters leave the disk; other events stay."""
     server = start_own_nats()

@@ -39,6 +39,7 @@ def _is_stuck(world, table):
     return not _is_current(world, table, moment)
 
 
+@pytest.mark.nightly
 def test_the_monitoring_query_detects_a_paused_collection_a_dead_sink_and_a_dead_connector(
     make_world,
 ):

@@ -145,6 +145,7 @@ def test_each_step_prints_what_the_tutorial_shows(demo, tmp_path):
                 assert time.monotonic() < deadline, f"{commands}\n{output}"
 
 
+@pytest.mark.nightly
 def test_the_readmes_single_instance_gives_way_to_three_that_survive_a_kill(demo, tmp_path):
     """The demo's servers stand for the user's, so this connector needs names of its own."""
     section = (_ROOT / "README.md").read_text().partition("## Use your own data")[2]

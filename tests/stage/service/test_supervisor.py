@@ -475,6 +475,7 @@ async def test_a_replaced_owner_stops_publishing():
     assert set(epochs) == {0, 1, 2}
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 @pytest.mark.parametrize(("backlog", "openings"), [(0, 3), (3, 2)])
 @virtual_time
