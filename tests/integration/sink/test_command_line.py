@@ -1,6 +1,7 @@
 """The parts of `mnc-postgres` that need no server."""
 
 import subprocess
+from urllib.parse import unquote
 
 import pytest
 from mnc_postgres.environment import read_secret
@@ -13,6 +14,9 @@ from mnc_postgres.status import TableStatus
 from mnc_postgres.urls import parse_postgres_url
 from prometheus_client.parser import text_string_to_metric_families
 from tests.support.sinks import CLIENT_PATH, SINK
+
+from mnc.model import ALL_DATABASES
+from mnc.nats.markers.retired_markers import retirement_subjects
 
 
 def test_the_version_option_prints_the_installed_version(tmp_path):
@@ -43,6 +47,15 @@ def test_an_at_sign_in_a_database_name_must_be_percent_encoded(host):
 def test_a_glob_is_case_sensitive_and_has_no_character_classes(glob, matching, other):
     selection = Selection.of([glob])
     assert (selection.adds(matching, "shop"), selection.adds(other, "shop")) == (True, False)
+
+
+@pytest.mark.parametrize("database", ["shop", ALL_DATABASES])
+def test_the_marker_of_dropped_collections_gets_no_table(database):
+    """No snapshot could ever complete that table, so the sink would never be ready again."""
+    _, _, token = retirement_subjects("cs", database)[0].partition(".")
+    selection = Selection.of(["*", "*.*"])
+    assert not selection.adds(unquote(token), "shop")
+    assert selection.adds("billing.released", "shop")
 
 
 @pytest.mark.parametrize(("position", "first"), [("", "INFO"), ("1@1@1", "ERROR")])
