@@ -31,12 +31,12 @@ async def _store(connection, stream="cs"):
     return MongoWorkers(connection=connection, collection="tokens", stream=stream)
 
 
-def _memory(api, store):
-    """Return a memory whose workers have no backlog, and the watch that feeds it."""
+def _memory(api, store, record=None):
+    """Return a memory whose losses go to `record`, and the watch that feeds it."""
     source = {"MONGO_URI": "mongodb://127.0.0.1/shop", "MONGO_WATCH_COLLECTIONS": "*"}
     subjects = load_settings(source | {"NATS_STREAM_NAME": api.stream}).subjects_of(api.stream)
     watch = ConsumerWatch(MessageLookup(api), ConsumerLister(api), subjects)
-    lost = SimpleNamespace(record=AsyncMock(return_value={}))
+    lost = SimpleNamespace(record=record or AsyncMock(return_value={}))
     return worker_memory.WorkerMemory(api, store, watch, lost), watch
 
 
@@ -121,10 +121,10 @@ async def test_the_workers_of_another_mongodb_address_are_named_but_never_restor
     with capture_logs() as log:
         memory, watch = _memory(api, store)
         if not is_listed_first:
-            await memory.restore(await api.info())
+            await memory.prepare(await api.info())
         nursery.start_soon(memory.run)
         await _look_until(watch, api, store, lambda it: "production" not in it.servers)
-        await _memory(api, store)[0].restore(await api.info())
+        await _memory(api, store)[0].prepare(await api.info())
     assert (await api.info()).state.consumer_count == 0
     (warning,) = (it for it in log if it["event"] == "worker.not_restored")
     assert "another MongoDB address" in warning["reason"]
@@ -145,6 +145,32 @@ async def test_a_new_address_beside_the_same_stream_keeps_the_workers(
     assert (await store.read()).configs == configs
 
 
+@pytest.mark.parametrize("is_listed_first", [False, True])
+async def test_a_connector_that_finds_the_workers_restored_by_another_records_their_losses(
+    is_listed_first, mongo_connection, jetstream, nats_session, nursery
+):
+    """A backup has the consumers too, with the note of an earlier stream, and loses nothing."""
+    await jetstream.port.ensure()
+    api = StreamApi(nats_session, stream=jetstream.name)
+    created = (await api.info()).created
+    configs = {name: _config(name, api.stream) for name in ("restored", "in_backup", "absent")}
+    await requests.create(api, restored_configs(configs["restored"], created))
+    await requests.create(api, restored_configs(configs["in_backup"], "yesterday"))
+    await api.store(f"{api.stream}.users.insert.1", b"{}")
+    store = await _store(mongo_connection, api.stream)
+    start = BacklogStart("yesterday", 7, 2)
+    await store.write(KnownWorkers("yesterday", configs, dict.fromkeys(configs, start)))
+    record = AsyncMock()
+    memory, watch = _memory(api, store, record)
+    if is_listed_first:
+        nursery.start_soon(memory.run)
+        await _look_until(watch, api, store, lambda it: it.stream_created == created)
+    for _ in range(2):
+        await memory.prepare(await api.info())
+    (call,) = record.await_args_list
+    assert [(it.name, begins) for it, begins in call.args[0]] == [("restored", start)]
+
+
 async def test_a_work_queue_gets_neither_workers_nor_a_warning(
     mongo_connection, nats_session, stream_name
 ):
@@ -158,7 +184,7 @@ async def test_a_work_queue_gets_neither_workers_nor_a_warning(
         config |= {"deliver_policy": "by_start_sequence", "opt_start_seq": 1}
         await store.write(KnownWorkers("yesterday", {"mailer": config}))
         with capture_logs() as log:
-            await _memory(api, store)[0].restore(info)
+            await _memory(api, store)[0].prepare(info)
         assert log == []
         assert (await api.info()).state.consumer_count == 0
     finally:
