@@ -164,7 +164,8 @@ def computed_from(pipeline: str, field: str) -> set[str]:
     return {it for it in stored if not is_within(it, "_id")}  # an id never changes
 
 
-def rewritten_fields(pipeline: str) -> set[str]:
+@cache
+def rewritten_fields(pipeline: str) -> AbstractSet[str]:
     """Return the fields whose stored values a pipeline may be meant to withhold.
 
     Those are the fields that it computes from their own values, as when it shortens them, and those
