@@ -90,6 +90,7 @@ def test_revoked_nats_access_is_reported_and_loses_no_event(deploy, start_own_na
     deployment = deploy(nats_server=server, NATS_ACK_TIMEOUT_S="1", NATS_OVERSIZE="stop", **login)
     stream = deployment.stream
     connector = deployment.start_ready()
+    large_events = 0
     with deployment.writer(seed=1) as writer:
         for number in range(1, rounds + 1):
             connector.wait_for_more(50)  # a lane begins with a look at the stream
@@ -99,10 +100,12 @@ def test_revoked_nats_access_is_reported_and_loses_no_event(deploy, start_own_na
                 freeze(server)
                 connector.run_for(rng.uniform(1.5, 3))  # so that an answer is lost
                 thaw(server)
+                deployment.db.users.insert_one({"text": "x" * 3000})  # over the lower max_payload
+                large_events += 1
                 for words in change.says:
                     connector.wait_not_ready(words.replace("STREAM", stream), timeout_s=NOTICED_S)
             connector.run_for(rng.uniform(0, 3))
             reload(server, NOTHING.config(stream))
             connector.wait_ready(timeout_s=READY_S)
-    deployment.finish(writer.events)
+    deployment.finish(writer.events + large_events)
     assert len(connector.log("service.started")) == 1
