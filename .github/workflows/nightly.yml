@@ -29,7 +29,9 @@ jobs:
           - .ci/test_on sharded 8.3
           - .ci/test_on nats-server 2.12
           - .ci/test_on nats-server 2.14
-          - .ci/nightly_tests
+          - .ci/nightly_tests --part 1/3
+          - .ci/nightly_tests --part 2/3
+          - .ci/nightly_tests --part 3/3
           - .ci/go_races
     steps:
       - uses: actions/checkout@v7

@@ -54,7 +54,8 @@ def test_each_suite_that_ci_only_samples_runs_in_full_every_night():
 def test_a_release_waits_for_the_nightly_tests_and_the_race_detector():
     """A condition on the job would skip these tests for a tag, without failing the release."""
     job = yaml.safe_load(_NIGHTLY.read_text())["jobs"]["tests"]
-    assert {".ci/nightly_tests", ".ci/go_races"} <= {*job["strategy"]["matrix"]["command"]}
+    parts = {f".ci/nightly_tests --part {number}/3" for number in (1, 2, 3)}
+    assert {*parts, ".ci/go_races"} <= {*job["strategy"]["matrix"]["command"]}
     assert "if" not in job
     assert ROOT / _WORKFLOW["jobs"]["nightly"]["uses"] == _NIGHTLY
     assert "nightly" in _WORKFLOW["jobs"]["release"]["needs"]
