@@ -171,6 +171,19 @@ async def test_a_connector_that_finds_the_workers_restored_by_another_records_th
     assert [(it.name, begins) for it, begins in call.args[0]] == [("restored", start)]
 
 
+async def test_the_memory_also_sees_a_stream_that_has_messages_before_lanes_start(
+    jetstream, nats_session
+):
+    """The lanes' next checkpoints would replace the facts from which it finds a lost backlog."""
+    await jetstream.port.ensure()
+    api = StreamApi(nats_session, stream=jetstream.name)
+    await api.store(f"{api.stream}.users.insert.1", b"{}")
+    jetstream.port.before_publishing = prepare = AsyncMock()
+    await jetstream.port.ensure()
+    await jetstream.port.prepare([])
+    assert [call.args[0].state.last_seq for call in prepare.await_args_list] == [1, 1]
+
+
 async def test_a_work_queue_gets_neither_workers_nor_a_warning(
     mongo_connection, nats_session, stream_name
 ):
