@@ -149,17 +149,21 @@ async def test_a_new_address_beside_the_same_stream_keeps_the_workers(
 async def test_a_connector_that_finds_the_workers_restored_by_another_records_their_losses(
     is_listed_first, mongo_connection, jetstream, nats_session, nursery
 ):
-    """A backup has the consumers too, with the note of an earlier stream, and loses nothing."""
+    """Backups lose nothing. They have a note of another stream, or are older than the lost one."""
     await jetstream.port.ensure()
     api = StreamApi(nats_session, stream=jetstream.name)
     created = (await api.info()).created
-    configs = {name: _config(name, api.stream) for name in ("restored", "in_backup", "absent")}
+    names = "restored", "in_backup", "in_old_volume", "absent"
+    configs = {name: _config(name, api.stream) for name in names}
     await requests.create(api, restored_configs(configs["restored"], created))
+    await requests.create(api, restored_configs(configs["in_old_volume"], created))
     await requests.create(api, restored_configs(configs["in_backup"], "yesterday"))
     await api.store(f"{api.stream}.users.insert.1", b"{}")
     store = await _store(mongo_connection, api.stream)
-    start = BacklogStart("yesterday", 7, 2)
-    await store.write(KnownWorkers("yesterday", configs, dict.fromkeys(configs, start)))
+    start = BacklogStart("2001-01-01T00:00:00Z", 7, 2)
+    starts = dict.fromkeys(names, start)
+    starts["in_old_volume"] = start._replace(stream_created="2999-01-01T00:00:00Z")
+    await store.write(KnownWorkers(start.stream_created, configs, starts))
     record = AsyncMock()
     memory, watch = _memory(api, store, record)
     if is_listed_first:
