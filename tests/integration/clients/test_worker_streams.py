@@ -135,9 +135,9 @@ def test_a_running_worker_reports_each_loss_of_its_stream(start_stream, serve):
         assert stream.connector.terminate() == 0
         stream.ask("STREAM.DELETE.cs")
         stream.connector = stream.deployment.start_ready()
+        stream.insert([losses])
         _signal(services, signal.SIGCONT)
         services.wait(lambda it, n=losses: it.log.count("was recreated") == n, "the report")
-        stream.insert([losses])  # an earlier delivery can hide the loss; see worker-design.md
         services.expect(range(1, losses + 1))
 
 
