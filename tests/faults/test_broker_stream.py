@@ -120,6 +120,20 @@ def test_publishing_continues_after_the_stream_is_purged_deleted_or_recreated(de
     assert len(connector.log("service.started")) == 1
 
 
+def test_a_stream_that_is_deleted_under_load_gets_none_of_its_old_events_again(deploy):
+    """The first lane to restart writes to the new stream in the second of the others' changes."""
+    deployment = deploy(NATS_ACK_TIMEOUT_S="1", collections=[f"c{it}" for it in range(8)])
+    connector = deployment.start_ready()
+    write(deployment)
+    old = {event.place for event in wait_for_last(deployment)}
+    with deployment.writer(seed=1) as writer:
+        writer.wait_for_events(200)
+        delete(deployment)
+        connector.wait_for_more(50, timeout_s=60)
+    check_rest(deployment, connector)
+    assert old.isdisjoint(event.place for event in stored_events(deployment))
+
+
 def test_publishing_continues_when_the_stream_keeps_one_message_per_subject(deploy):
     """With `max_msgs_per_subject=1`, NATS deletes an event when a newer one has the same subject.
 

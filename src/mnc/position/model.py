@@ -414,6 +414,11 @@ class SavedCheckpoint:
         return self.stream_seq == NO_MESSAGE and self.found_after is None
 
     @property
+    def saved_for(self) -> str | None:
+        """The creation time of the stream for which the checkpoint was saved; None if unknown."""
+        return self.origin.stream if self.origin else None
+
+    @property
     def saved_token(self) -> ResumeToken:
         """The token in the checkpoint's own document."""
         return self.extended_from or self.position.token
