@@ -79,6 +79,9 @@ func (s *consumerState) isPinned() bool {
 	return slices.Equal(s.config.PriorityGroups, []string{priorityGroup})
 }
 
+// restoredIn returns the creation time of the stream in which mnc has restored the consumer, or nothing.
+func (s *consumerState) restoredIn() string { return s.config.Metadata["mnc.restored"] }
+
 // generation returns what a replica learns once, when it joins. Only a new consumer can change it.
 // created won't do, because some servers change such times at a restart.
 func (s *consumerState) generation() string {

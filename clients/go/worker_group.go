@@ -69,6 +69,7 @@ type group struct {
 	keyWarning        sync.Once
 
 	lastLook               *look  // at the stream that had the worker's consumers, or else that the replica found first
+	restoredIn             string // as in the first consumer, when the replica last joined it
 	streamLoss             string // what the replica has to report about a lost stream after joining; empty if nothing
 	isRejoining, hasWaited bool
 	absences               int
@@ -84,7 +85,10 @@ func newGroup(options *workerOptions) *group {
 
 // successor returns the group with which the replica rejoins.
 func (g *group) successor() *group {
-	return &group{options: g.options, ackWait: g.options.AckWait, isRejoining: true, lastLook: g.lastLook}
+	return &group{
+		options: g.options, ackWait: g.options.AckWait, isRejoining: true,
+		lastLook: g.lastLook, restoredIn: g.restoredIn,
+	}
 }
 
 func (g *group) kinship() kinship { return g.lastLook.compare(g.stream()) }
@@ -275,6 +279,7 @@ func (g *group) join(ctx context.Context) (states []*consumerState, err error) {
 		return nil, err
 	}
 	g.streamLoss = g.describeStreamLoss(states)
+	g.restoredIn = states[0].restoredIn()
 	g.lastLook = lookAt(g.stream())
 	for number, state := range states {
 		g.consumers[number].generation = state.generation()
@@ -298,10 +303,20 @@ func (g *group) describeStreamLoss(states []*consumerState) string {
 	if since != "" && !hasDelivered {
 		return "the stream was recreated, and the unhandled changes since " + since + " are gone"
 	}
-	if g.isRejoining && g.kinship() == newStream {
+	if g.isRejoining && g.isInNewStream(states[0]) {
 		return "the stream was recreated, so it is read from its start"
 	}
 	return ""
+}
+
+// isInNewStream says whether a stream without the former one's messages has replaced that stream.
+//
+// The kinship alone can miss that. A replica that is busy or frozen during the replacement gets its
+// next delivery from the restored consumer, and counts it as a look at the former stream. The new
+// stream then looks like a copy, but mnc restores no consumer in a copy.
+func (g *group) isInNewStream(first *consumerState) bool {
+	isNewlyRestored := first.restoredIn() > g.restoredIn // such times sort as text
+	return isNewlyRestored || g.kinship() == newStream
 }
 
 func (g *group) retryAfter(ctx context.Context, pause time.Duration, action func(context.Context, *api) error) error {

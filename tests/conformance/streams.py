@@ -20,6 +20,20 @@ class Stream:
         assert "error" not in answer, answer
         return answer
 
+    def wait_for_next_second(self):
+        """Wait until a replacement would have another creation time in the clients' seconds."""
+        created = self.ask("STREAM.INFO.cs")["created"]
+        whole_second = slice(len("2027-01-01T00:00:00"))
+
+        def has_passed():
+            return self.ask("STREAM.INFO.cs")["ts"][whole_second] > created[whole_second]
+
+        wait_until(has_passed, what="the end of the stream's first second")
+
+    def delete(self):
+        self.wait_for_next_second()
+        self.ask("STREAM.DELETE.cs")
+
     def restart_nats(self, *, is_crash=True):
         (self.nats.kill if is_crash else self.nats.stop)()
         self.nats = self._start_nats(

@@ -908,7 +908,7 @@ def test_a_recreated_stream_is_reported_as_lost_changes(unlinked, consume):
     """The new stream reuses the same sequence numbers for different messages."""
 
     def recreate():
-        unlinked.ask("STREAM.DELETE.cs")
+        unlinked.delete()
         unlinked.create()
         unlinked.insert(range(10, 30))
 

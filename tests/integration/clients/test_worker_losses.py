@@ -233,7 +233,7 @@ def test_a_worker_from_now_continues_at_the_start_of_a_recreated_stream(unlinked
     running = serve(unlinked.nats, replicas=2, fromNow=True).pull(unlinked, 2)
     start_ending = partial(serve, unlinked.nats, suffix="_ending", fromNow=True, stopsIfLost=True)
     ending = start_ending().pull(unlinked)
-    unlinked.ask("STREAM.DELETE.cs")
+    unlinked.delete()
     unlinked.create()
     unlinked.insert(["repair"])
     running.expect(["repair"]).reach_log(_MISSED + ".*recreated").pull(unlinked, 2).stop()
@@ -255,7 +255,7 @@ def test_a_standby_from_now_creates_its_worker_at_the_start_of_a_recreated_strea
     replicas = [process for each in standbys for process in each.replicas.values()]
     for process in replicas:
         process.send_signal(signal.SIGSTOP)
-    stream.ask("STREAM.DELETE.cs")
+    stream.delete()
     stream.create()
     stream.insert(["repair"])
     for process in replicas:

@@ -141,6 +141,42 @@ def test_a_running_worker_reports_each_loss_of_its_stream(start_stream, serve):
         services.expect(range(1, losses + 1))
 
 
+def test_a_replica_that_is_busy_while_its_stream_is_replaced_reports_the_loss(
+    start_stream, serve, tmp_path
+):
+    """Its next pull gets a message from the restored consumer, before it looks at the stream."""
+    stream = start_stream()
+    services = serve(stream.nats, fromNow=True, ackWaitMs=60_000).pull(stream)
+    _wait_remembered(stream, services)
+    stream.insert(["slow"], gate=str(tmp_path / "gate"))
+    services.reach("began", key="slow")
+    assert stream.connector.terminate() == 0
+    stream.ask("STREAM.DELETE.cs")
+    stream.connector = stream.deployment.start_ready()
+    # Until the consumer has passed the slow change's number, NATS ignores its acknowledgement.
+    # Some clients would then look at the stream first.
+    stream.insert(range(10))
+    serve(stream.nats, ackWaitMs=60_000).expect(range(10)).stop()
+    stream.insert(["new"])
+    (tmp_path / "gate").touch()
+    services.reach_log("was recreated").expect(["slow", "new"])
+
+
+def test_a_restart_of_a_restored_worker_reports_no_loss(start_stream, serve):
+    """The consumer keeps `mnc.restored`, but the replica has joined it in that very stream."""
+    stream = start_stream()
+    start = _stopped_mailers(stream, serve)
+    stream.ask("STREAM.DELETE.cs")
+    stream.connector = stream.deployment.start_ready()
+    stream.insert(["new"])
+    services = start().expect(["new"])
+    for each in services:
+        _run(stream, "restart", each.name, "--from", "start")
+        assert "mnc.restored" in each.info(stream)["config"]["metadata"]
+    services.expect(["new", "new"]).stop()
+    assert not any("missed" in it.log for it in services)
+
+
 def test_a_removed_worker_stays_removed_and_a_rollback_keeps_the_others(start_stream, serve):
     """One worker is deleted in NATS while `mnc` runs, and one by the command while it doesn't."""
     stream = start_stream()
@@ -189,6 +225,7 @@ def test_without_the_permission_to_restore_a_worker_mnc_publishes_and_names_the_
 
 def _replace_by_mirror(stream):
     """Replace the stream by one with its messages and their times, but without its consumers."""
+    stream.wait_for_next_second()
     config = stream.ask("STREAM.INFO.cs")["config"]
     last_seq = stream.last_seq
 

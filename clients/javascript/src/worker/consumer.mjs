@@ -34,6 +34,8 @@ export class ConsumerState {
     /** @type {Config} */
     this.config = info.config;
     this.metadata = info.config.metadata ?? {};
+    /** The creation time of the stream in which `mnc` has restored the consumer, or empty. */
+    this.restoredIn = this.metadata["mnc.restored"] ?? "";
     this.isPinned = isDeepStrictEqual(this.config.priority_groups, [PRIORITY_GROUP]);
     this.consumerSeq = info.delivered.consumer_seq;
     this.deliveredSeq = info.delivered.stream_seq;

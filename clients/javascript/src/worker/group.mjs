@@ -70,17 +70,23 @@ export class Group {
    * @param {string} stream
    * @param {Options} options
    * @param {AbortSignal} stopping Ends the group's requests and pauses.
-   * @param {Look} [lastLook] The previous group's, if the replica rejoins.
+   * @param {Group} [previous] The replica's last group, if it rejoins.
    */
-  constructor(connection, stream, options, stopping, lastLook) {
+  constructor(connection, stream, options, stopping, previous) {
     this.connection = connection;
     this.stream = stream;
     this.name = options.name;
     this.ackWaitMs = options.ackWaitMs;
     this.consumers = [new Consumer(this.name)];
-    /** At the stream that had the worker's consumers, or else that the replica found first. */
-    this.lastLook = lastLook;
-    this.#isRejoining = lastLook !== undefined;
+    /**
+     * At the stream that had the worker's consumers, or else that the replica found first.
+     *
+     * @type {Look | undefined}
+     */
+    this.lastLook = previous?.lastLook;
+    /** @type {string} As in the first consumer, when the replica last joined it. */
+    this.restoredIn = previous?.restoredIn ?? "";
+    this.#isRejoining = previous !== undefined;
     this.#startSeq = options.fromNow ? 0 : options.startSequence || 1;
     this.#options = options;
     this.#order = options.orderBy ? "custom" : "subject";
@@ -244,6 +250,7 @@ export class Group {
       states = await this.retry((api) => this.#tryJoin(api));
     }
     this.streamLoss = this.#describeStreamLoss(states);
+    this.restoredIn = states[0].restoredIn;
     this.lastLook = new Look(this.streamState);
     for (const [number, state] of states.entries()) {
       this.consumers[number].generation = state.generation;
@@ -269,10 +276,24 @@ export class Group {
     if (since && !states.some((state) => state.consumerSeq)) {
       return `the stream was recreated, and the unhandled changes since ${since} are gone`;
     }
-    if (this.#isRejoining && this.#kinship === "new") {
+    if (this.#isRejoining && this.#isInNewStream(states[0])) {
       return "the stream was recreated, so it is read from its start";
     }
     return "";
+  }
+
+  /**
+   * Return whether a stream without the former one's messages has replaced that stream.
+   *
+   * The kinship alone can miss that. A replica that is busy or frozen during the replacement gets
+   * its next delivery from the restored consumer, and counts it as a look at the former stream.
+   * The new stream then looks like a copy, but `mnc` restores no consumer in a copy.
+   *
+   * @param {ConsumerState} first
+   */
+  #isInNewStream(first) {
+    const isNewlyRestored = first.restoredIn > this.restoredIn; // such times sort as text
+    return isNewlyRestored || this.#kinship === "new";
   }
 
   /** @param {Api} api */

@@ -19,7 +19,6 @@ import { after, now, unless } from "./waiting.mjs";
 
 /** @import { NatsConnection } from "../session.mjs" */
 /** @import { Attempts } from "./attempts.mjs" */
-/** @import { Look } from "./look.mjs" */
 /** @import { Options } from "./options.mjs" */
 /** @import { WorkerState } from "./state.mjs" */
 /** @import { Window } from "./window.mjs" */
@@ -61,12 +60,12 @@ export class Replica {
    * @param {string} stream
    * @param {Options} options
    * @param {WorkerState} state
-   * @param {Look} [lastLook] The previous group's, if the replica rejoins.
+   * @param {Group} [previous] The replica's last group, if it rejoins.
    */
-  constructor(connection, stream, options, state, lastLook) {
+  constructor(connection, stream, options, state, previous) {
     this.options = options;
     this.state = state;
-    this.group = new Group(connection, stream, options, this.stopping, lastLook);
+    this.group = new Group(connection, stream, options, this.stopping, previous);
     this.policy = new Policy(options.retryDelayMs, options.maxAttempts);
     this.calls = new Calls(options);
     this.ordering = new Ordering(options, this.calls);

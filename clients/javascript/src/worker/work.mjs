@@ -80,7 +80,7 @@ export async function work(connection, stream, collection, name, handler, option
     /** @type {Replica | undefined} */
     let replica;
     do {
-      replica = new Replica(connection, stream, checked, state, replica?.group.lastLook);
+      replica = new Replica(connection, stream, checked, state, replica?.group);
       await replica.run(options.signal);
     } while (replica.isRejoining);
     state.phase = "stopped";

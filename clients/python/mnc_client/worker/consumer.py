@@ -83,6 +83,11 @@ class ConsumerState(NamedTuple):
         return int(datetime.fromisoformat(self.server_time).timestamp() * NS)
 
     @property
+    def restored_in(self) -> str:
+        """The creation time of the stream in which `mnc` has restored the consumer, or empty."""
+        return self.metadata.get("mnc.restored", "")
+
+    @property
     def is_pinned(self) -> bool:
         return self.config.get("priority_groups") == [PRIORITY_GROUP]
 

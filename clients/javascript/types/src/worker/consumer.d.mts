@@ -28,6 +28,8 @@ export class ConsumerState {
     /** @type {Config} */
     config: Config;
     metadata: Record<string, string>;
+    /** The creation time of the stream in which `mnc` has restored the consumer, or empty. */
+    restoredIn: string;
     isPinned: boolean;
     consumerSeq: number;
     deliveredSeq: number;

@@ -13,9 +13,9 @@ export class Group {
      * @param {string} stream
      * @param {Options} options
      * @param {AbortSignal} stopping Ends the group's requests and pauses.
-     * @param {Look} [lastLook] The previous group's, if the replica rejoins.
+     * @param {Group} [previous] The replica's last group, if it rejoins.
      */
-    constructor(connection: NatsConnection, stream: string, options: Options, stopping: AbortSignal, lastLook?: Look);
+    constructor(connection: NatsConnection, stream: string, options: Options, stopping: AbortSignal, previous?: Group);
     /** Known after `findStream`. */
     streamState: StreamState;
     /** An unpartitioned worker has one partition, whose pattern lists its filters with spaces. */
@@ -31,8 +31,14 @@ export class Group {
     name: string;
     ackWaitMs: number;
     consumers: Consumer[];
-    /** At the stream that had the worker's consumers, or else that the replica found first. */
+    /**
+     * At the stream that had the worker's consumers, or else that the replica found first.
+     *
+     * @type {Look | undefined}
+     */
     lastLook: Look | undefined;
+    /** @type {string} As in the first consumer, when the replica last joined it. */
+    restoredIn: string;
     /**
      * Each task needs an Api of its own, because a failure releases all of an Api's consumers.
      *

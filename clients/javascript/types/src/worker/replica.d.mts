@@ -5,9 +5,9 @@ export class Replica {
      * @param {string} stream
      * @param {Options} options
      * @param {WorkerState} state
-     * @param {Look} [lastLook] The previous group's, if the replica rejoins.
+     * @param {Group} [previous] The replica's last group, if it rejoins.
      */
-    constructor(connection: NatsConnection, stream: string, options: Options, state: WorkerState, lastLook?: Look);
+    constructor(connection: NatsConnection, stream: string, options: Options, state: WorkerState, previous?: Group);
     /** @type {Partition[]} */
     partitions: Partition[];
     /** Known once there are partitions. */
@@ -69,4 +69,3 @@ import { Policy } from "./policy.mjs";
 import { Calls } from "./calls.mjs";
 import { Ordering } from "./ordering.mjs";
 import type { NatsConnection } from "../session.mjs";
-import type { Look } from "./look.mjs";
