@@ -54,7 +54,10 @@ def _fall_behind(cluster):
 
 
 def _place_first_consumers(monkeypatch, server):
-    """Let each reader's first consumer run on `server`, which NATS otherwise leaves to chance."""
+    """Let each reader's first consumer run on `server`, and the later ones elsewhere.
+
+    NATS leaves that to chance, and a reader gives up after seven useless consumers in a row.
+    """
     placed = set()
 
     async def create(api, info, **options):
@@ -69,7 +72,10 @@ def _place_first_consumers(monkeypatch, server):
                 placed.add(api)
                 return created
             await trio.sleep(0.1)
-        return await create_consumer(api, info, **options)
+        while True:
+            created = await create_consumer(api, info, **options)
+            if created["cluster"].get("leader") != server:
+                return created
 
     for module in (consumer, lookup):
         monkeypatch.setattr(module, "create_consumer", create)
