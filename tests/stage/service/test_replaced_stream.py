@@ -20,12 +20,13 @@ def _write_now(world, *, skew_s=0):
     world.write("users")
 
 
-def _replace(world, *, created_in_s=0):
-    """Replace the stream by one with another collection's message, which is stored now."""
+def _replace(world, *, created_in_s=0, messages=1):
+    """Replace the stream by one with messages of another collection, which are stored now."""
     jetstream = world.nats.server.jetstream
     former = jetstream.streams.pop("cs")
     stream = jetstream.create(former.config)
-    world.stream.publish_foreign("cs.other", {}, b"")
+    for _ in range(messages):
+        world.stream.publish_foreign("cs.other", {}, b"")
     stream.created_at_s += created_in_s
 
 
@@ -34,15 +35,16 @@ async def _losses(world):
     return [it.kind.code for it in found]
 
 
+@pytest.mark.parametrize("messages", [1, 100], ids=["shorter", "longer"])
 @pytest.mark.parametrize("skew_s", [0, 30])
 @virtual_time
-async def test_a_stream_that_is_replaced_just_after_a_change_gets_no_old_events(skew_s):
+async def test_a_stream_that_is_replaced_just_after_a_change_gets_no_old_events(skew_s, messages):
     world = World(duplicate_window_s=0)
     async with Process(world, "users"):
         await trio.sleep(5)
         _write_now(world, skew_s=skew_s)
         await trio.sleep(0.1)
-        _replace(world)
+        _replace(world, messages=messages)
         later = world.source.write("users")
         await trio.sleep(60)
     assert world.stored("users") == [later]

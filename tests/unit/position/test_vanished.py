@@ -46,9 +46,14 @@ def test_a_replaced_stream_counts_as_data_loss_but_a_purge_or_expiry_does_not(
     warns that changes up to the time `until_s` may be published twice.
     """
     history = _PURGED._replace(**stream)
-    assert has_lost_events(_SAVED, history) == is_lost
+    assert has_lost_events(_SAVED, history, is_replacement=False) == is_lost
     assert repeats_until_s(_SAVED, history) == until_s
-    assert not has_lost_events(replace(_SAVED, last_event_seq=0), history)
+    assert not has_lost_events(replace(_SAVED, last_event_seq=0), history, is_replacement=True)
+
+
+def test_a_purge_is_no_loss_if_the_streams_creation_time_has_changed_long_before():
+    """Some servers change that time at a restart, so the checkpoint names another stream."""
+    assert not has_lost_events(_SAVED, _PURGED._replace(created_s=2000), is_replacement=True)
 
 
 @pytest.mark.parametrize(
