@@ -8,6 +8,7 @@ import signal
 import subprocess
 import sys
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from xml.etree import ElementTree as ET
 
@@ -358,6 +359,28 @@ def test_a_reset_finishes_the_first_snapshots_and_rejects_a_running_worker(proje
         mnc.wait()
         operations = [it.subject.split(".")[2:3] for it in read_messages(mnc.nats_url, "cs")]
     assert (operations.count(["insert"]), operations.count(["read"])) == (len(names), 0)
+
+
+def test_no_worker_returns_after_a_reset_although_mongodb_commits_it_late(project):
+    """The connector reads committed data, where it would find the workers that it has recorded."""
+    (config := project / "mnc.toml").write_text(_SETTINGS)
+
+    async def run_a_worker():
+        async with await nats.connect(mnc.nats_url) as connection:
+            stop, js = asyncio.Event(), connection.jetstream()
+            worker = asyncio.create_task(mnc_client.work(js, "cs", "orders", "copy", id, stop=stop))
+            await mnc.wait("copy")
+            stop.set()
+            await worker
+
+    with start_mnc(config) as mnc, MongoClient(mnc.mongo_uri) as client:
+        client.admin.command("setParameter", journalCommitInterval=500)
+        client.shop.orders.insert_one({})
+        asyncio.run(run_a_worker())
+        recorded = partial(client.shop.cs_resume_tokens.find_one, {"workers.name": "copy"})
+        wait_until(recorded, timeout_s=60, what="the record of the worker")
+        mnc.reset()
+        assert not ask_jetstream(mnc.nats_url, "CONSUMER.NAMES.cs")["consumers"]
 
 
 def test_a_reset_rejects_a_worker_whose_event_loop_pauses_between_tests(project):

@@ -72,7 +72,9 @@ async def _running_workers(session: NatsSession, *, observed_s: float) -> list[s
 
 
 def _delete_documents(settings: Settings) -> None:
-    with MongoClient[dict[str, Any]](settings.mongo_uri.get_secret_value(), w=1) as client:
+    uri = settings.mongo_uri.get_secret_value()
+    # The connector reads only committed data, so it could otherwise find its former checkpoints.
+    with MongoClient[dict[str, Any]](uri, w="majority") as client:
         for name in set(client.list_database_names()) - _OWN_DATABASES:
             for collection in client[name].list_collection_names(filter={"type": {"$ne": "view"}}):
                 if not collection.startswith("system."):
