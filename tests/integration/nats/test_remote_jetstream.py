@@ -130,10 +130,16 @@ def test_the_main_features_work_through_a_leaf_node_or_from_another_account(
     verified = deployment.run("verify", "users")
     assert verified.returncode == 0, verified.stdout + verified.stderr
 
+    notice_stream = f"{deployment.stream}_notices"
+
+    def has_notice_stream():
+        return "config" in ask_jetstream(deployment.nats_url, f"STREAM.INFO.{notice_stream}")
+
     def told():
-        notices = read_messages(deployment.nats_url, f"{deployment.stream}_notices")
+        notices = read_messages(deployment.nats_url, notice_stream)
         return {json.loads(notice.payload)["event"] for notice in notices}
 
+    wait_until(has_notice_stream, timeout_s=30, what="the stream of notices")
     wait_until(lambda: told() == {"snapshot_ended"}, timeout_s=30, what="the notices")
     users.drop()
     wait_until(lambda: not keys(), timeout_s=30, what="an empty bucket")
