@@ -3,7 +3,7 @@
 import random
 
 import pytest
-from tests.support.jetstream import change_stream, let_a_day_pass
+from tests.support.jetstream import backdate_batches, change_stream, let_a_day_pass
 from tests.support.nats_cluster import NODES, NatsCluster, deploy_replicated
 from tests.support.servers import OLD_SERVERS
 from tests.support.soak import NIGHTLY, SOAK
@@ -71,6 +71,11 @@ def test_running_connectors_switch_to_atomic_batches_a_day_after_a_nats_upgrade(
         statuses = [connector.get("/status").json() for connector in connectors]
         return all(status["publishing"]["mode"] == mode for status in statuses)
 
+    def have_switched():
+        # Both connectors may note the upgrade at once, and the second overwrites the test's time.
+        backdate_batches(cluster.url, deployment.stream)
+        return publish_in("atomic")
+
     with deployment.writer(seed=1, pause_s=0.01) as writer:
         for node in NODES:
             cluster.replace(node, version=None)
@@ -78,7 +83,7 @@ def test_running_connectors_switch_to_atomic_batches_a_day_after_a_nats_upgrade(
         assert publish_in("sequential")
         let_a_day_pass(cluster.url, deployment.stream)
         # mnc looks once a minute, and looks again if a busy server hasn't reported its version.
-        wait_until(lambda: publish_in("atomic"), timeout_s=150, what="atomic batches")
+        wait_until(have_switched, timeout_s=150, what="atomic batches")
         writer.wait_for_events(200)
 
         for connector in connectors:

@@ -83,8 +83,17 @@ def let_a_day_pass(url, stream):
     wait_until(lambda: note() != "an upgrade", timeout_s=90, what="a note of the upgrade")
     noted = datetime.fromisoformat(note())
     assert timedelta(hours=23) < noted - datetime.now(UTC) < timedelta(hours=25)
-    metadata = {"mnc.batches_after": (noted - timedelta(hours=25)).isoformat()}
-    change_stream(url, stream, metadata=metadata)
+    backdate_batches(url, stream)
+
+
+def backdate_batches(url, stream):
+    """Move the time from which a stream may have batches into the past, if it is still to come."""
+    now = datetime.now(UTC)
+    metadata = ask_jetstream(url, f"STREAM.INFO.{stream}")["config"]["metadata"]
+    note = metadata.get("mnc.batches_after")
+    if note and datetime.fromisoformat(note) > now:
+        past = now - timedelta(hours=1)
+        change_stream(url, stream, metadata={"mnc.batches_after": past.isoformat()})
 
 
 def change_stream(url, stream, **settings):
