@@ -5,7 +5,6 @@ To retire a collection is to stop watching it and clean up its checkpoint and ma
 
 import time
 from dataclasses import replace
-from functools import partial
 
 import pytest
 import trio
@@ -256,12 +255,10 @@ async def test_a_purged_message_is_not_mistaken_for_data_loss(jetstream, nats_se
     markers = _markers(nats_session, jetstream.name)
     seq = await jetstream.port.publish(batch_of(jetstream, 1, collection="orders"))
     now_s = int(time.time())
-    has_lost = partial(markers.has_lost, stored_in=await jetstream.port.created())
-    assert await has_lost(seq + 1, not_before_s=now_s)
-    assert not await has_lost(seq + 1, not_before_s=now_s - 3600)  # a new stream
-    assert not await has_lost(seq + 1, not_before_s=now_s, stored_in="2020-01-01T00:00:00Z")
+    assert await markers.has_lost(seq + 1, not_before_s=now_s)
+    assert not await markers.has_lost(seq + 1, not_before_s=now_s - 3600)  # a new stream
     await jetstream.ask("STREAM.PURGE", {"keep": 1})
-    assert not await has_lost(seq - 1, not_before_s=now_s)
+    assert not await markers.has_lost(seq - 1, not_before_s=now_s)
 
 
 @on_fake_server_too

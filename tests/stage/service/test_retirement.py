@@ -376,6 +376,29 @@ async def test_events_lost_by_the_stream_are_republished_before_a_dropped_collec
         assert instance.lanes == set()
 
 
+@virtual_time
+async def test_a_drop_in_the_second_of_the_streams_replacement_is_reported_before_its_cleanup():
+    servers = _Servers()
+    await trio.sleep(600)  # until the clock of NATS has reached that of MongoDB
+    async with servers.instance() as instance:
+        await trio.sleep(1)
+        await _live_and_drop(servers)
+        await trio.sleep(5)
+        jetstream = servers.nats.server.jetstream
+        former = jetstream.streams.pop("cs")
+        replacement = jetstream.create(former.config)
+        with patch.object(replacement, "_clock", lambda: servers.source.now.seconds):
+            replacement.created_at_s = servers.source.now.seconds
+            servers.stream.publish_foreign("cs.other", {}, b"")
+        servers.source.tick(seconds=60)
+        await trio.sleep(_SETTLED_S)
+        instance.driver.suspect_data_loss()
+        await trio.sleep(_SETTLED_S)
+        assert instance.lanes == set()
+    losses = await servers.store().losses.in_streams(["cs"], _SETTINGS.selections)
+    assert [(it.kind.code, it.namespace) for it in losses] == [("stream_lost", ns("tenant_1"))]
+
+
 @pytest.mark.parametrize("remove", [StreamContents.purge, StreamContents.evict])
 @virtual_time
 async def test_purged_or_evicted_messages_do_not_delay_the_cleanup_of_a_dropped_collection(remove):
